@@ -3,6 +3,7 @@
 import ssl
 import time
 from collections import deque
+from collections.abc import Callable
 from typing import IO, Literal
 from urllib.parse import urlencode
 from uuid import uuid4
@@ -58,14 +59,7 @@ class Cluster:
 
     def pipelines(self, **filters: str) -> list[Json]:
         """Oldest first."""
-        query = {**filters, "limit": "1000"}
-        pipelines: list[Json] = []
-        while True:
-            page = body_of(self.send(f"/pipelines?{urlencode(query)}"), "list pipelines")
-            pipelines += page["items"]
-            if not page["next_cursor"]:
-                return pipelines[::-1]
-            query["cursor"] = page["next_cursor"]
+        return all_items(lambda query: body_of(self.send(f"/pipelines?{query}"), "list pipelines"), filters)[::-1]
 
     def runs(self, repo: str) -> list[Run]:
         """A repository's runs and their retries, oldest first."""
@@ -75,11 +69,11 @@ class Cluster:
         return self.find(f"/pipelines/{pipeline_id}", "read a pipeline")
 
     def jobs(self, pipeline_id: str) -> list[Json]:
-        return list((self.find(f"/pipelines/{pipeline_id}/jobs?limit=1000", "list a pipeline's jobs") or {}).get("items", []))
+        return all_items(lambda query: self.find(f"/pipelines/{pipeline_id}/jobs?{query}", "list a pipeline's jobs"), {})
 
     def unfinished_jobs(self, pipeline_id: str) -> list[Json]:
-        query = {"pipeline": pipeline_id, "status": "PENDING,SCHEDULED,RUNNING", "summary": "true", "limit": "1000"}
-        return list((self.find(f"/jobs?{urlencode(query)}", "list a pipeline's jobs") or {}).get("items", []))
+        filters = {"pipeline": pipeline_id, "status": "PENDING,SCHEDULED,RUNNING", "summary": "true"}
+        return all_items(lambda query: self.find(f"/jobs?{query}", "list a pipeline's jobs"), filters)
 
     def pool_verdicts(self, job_id: str) -> list[Json]:
         return list((self.find(f"/jobs/{job_id}/explain", "explain a job") or {}).get("pools", []))
@@ -146,6 +140,18 @@ def shorten(text: str, max_bytes: int) -> str:
     """One printable line of at most that many bytes."""
     line = "".join(char if char.isprintable() else "?" for char in " ".join(text.split()))
     return line.encode()[:max_bytes].decode(errors="ignore")
+
+
+def all_items(read_page: Callable[[str], Json | None], filters: dict[str, str]) -> list[Json]:
+    """The items of all pages of a list. `read_page` takes a query string, and returns None if the list no longer exists."""
+    query = {**filters, "limit": "1000"}
+    items: list[Json] = []
+    while page := read_page(urlencode(query)):
+        items += page["items"]
+        if not page["next_cursor"]:
+            return items
+        query["cursor"] = page["next_cursor"]
+    return []
 
 
 def body_of(response: Response, action: str) -> Json:

@@ -13,6 +13,7 @@ pub mod help;
 pub mod identity;
 pub mod local_admin;
 pub mod output;
+mod pages;
 pub mod renewal;
 mod repeated;
 pub mod typed_id;

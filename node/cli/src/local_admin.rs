@@ -14,6 +14,7 @@ use super::{
     client::Client,
     client_file::{self, ClientFile},
     exit::Failure,
+    pages::Pages,
 };
 
 /// Creates a client that acts as an administrator, using the keys in a node's data directory.
@@ -38,16 +39,7 @@ pub async fn client(global: &Global, data_dir: &Path) -> Result<Client, Failure>
 
 /// All users and administrators.
 pub async fn users(client: &Client) -> Result<Vec<User>, Failure> {
-    let mut users = Vec::new();
-    let mut message = ListUsersRequest::default();
-    loop {
-        let page = client.read(&message).await?;
-        users.extend(page.users);
-        if page.next_page_token.is_empty() {
-            return Ok(users);
-        }
-        message.page_token = page.next_page_token;
-    }
+    Pages::new(client, ListUsersRequest::default()).all().await
 }
 
 /// The servers from `--server`. The default is the servers in the user's file, or else localhost, followed by the

@@ -7,6 +7,7 @@
 
 mod escape;
 mod layout;
+mod list;
 mod terminal;
 
 use std::{
@@ -32,10 +33,17 @@ pub use hodei_api_types::json::{display_name as party, label, role, short_id as 
 #[cfg(test)]
 pub use self::terminal::as_on_terminal;
 pub use self::terminal::{duration_between, is_terminal, local_zone, shown_time, terminal_width, time_text};
-pub use self::{escape::one_line, layout::wrap};
+pub use self::{
+    escape::one_line,
+    layout::wrap,
+    list::{Cutoff, LimitFlag, ListForms, ListPrinter},
+};
 
 /// How often [`reader_gone`] checks whether stdout still has a reader.
 const READER_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The marked title of the column for owners, if none of them has a chosen name.
+const UNNAMED_OWNER_TITLE: &str = "~+OWNER";
 
 /// Output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -185,11 +193,6 @@ pub fn note_reconnect(reason: &str) {
     note(format_args!("hodei: lost the connection ({reason}); trying again"));
 }
 
-/// Says that a list is longer than what was printed.
-pub fn note_more(shown: usize, what: &str) {
-    note(format_args!("hodei: there are more {what} than the {shown} shown; raise `--limit` to see them"));
-}
-
 /// Says that a list has hidden the repeats of frequent schedules, and which flag shows them.
 pub fn note_hidden_repeats(flag: &str) {
     note(format_args!("hodei: repeated runs of frequent schedules are hidden; `{flag}` shows them"));
@@ -224,25 +227,37 @@ pub fn csv_record<T: AsRef<str>>(cells: impl IntoIterator<Item = T>) -> String {
 /// | `~VERSION` | unless the terminal is too narrow for the whole table. This mark comes first |
 /// | `CPU=FREE CPU` | as `CPU` in a pipe, and as `FREE CPU` on a terminal |
 pub fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
-    render_table(&header, &mut rows.into_iter().map(Vec::from))
+    Table::new(header, rows).render()
 }
 
-/// The body of [`table`]. It is not generic, so it is compiled once and not for each table.
-fn render_table(header: &[&str], rows: &mut dyn Iterator<Item = Vec<String>>) -> String {
-    let rows: Vec<_> = rows.collect();
+/// The marked titles and the cells of a [`table`].
+pub struct Table<'a> {
+    header: Vec<&'a str>,
+    rows: Vec<Vec<String>>,
+}
 
-    let mut columns = Vec::new();
-    for (index, marked) in header.iter().enumerate() {
-        let Some(title) = terminal::title(marked.trim_start_matches('~').trim_end_matches('?')) else { continue };
-        let cells: Vec<_> = rows.iter().map(|row| one_line(&row[index])).collect();
-        let is_unused = marked.ends_with('?') && cells.iter().all(|cell| cell.is_empty());
-        if !is_unused {
-            let column = layout::Column::new(title, cells);
-            columns.push(if marked.starts_with('~') { column.secondary() } else { column });
-        }
+impl<'a> Table<'a> {
+    pub fn new<const N: usize>(header: [&'a str; N], rows: impl IntoIterator<Item = [String; N]>) -> Self {
+        Self { header: header.into(), rows: rows.into_iter().map(Vec::from).collect() }
     }
 
-    layout::table(&columns, terminal_width())
+    pub fn render(&self) -> String {
+        layout::table(&self.columns(), terminal_width())
+    }
+
+    fn columns(&self) -> Vec<layout::Column<'_>> {
+        let mut columns = Vec::new();
+        for (index, marked) in self.header.iter().enumerate() {
+            let Some(title) = terminal::title(marked.trim_start_matches('~').trim_end_matches('?')) else { continue };
+            let cells: Vec<_> = self.rows.iter().map(|row| one_line(&row[index])).collect();
+            let is_unused = marked.ends_with('?') && cells.iter().all(|cell| cell.is_empty());
+            if !is_unused {
+                let column = layout::Column::new(title, cells);
+                columns.push(if marked.starts_with('~') { column.secondary() } else { column });
+            }
+        }
+        columns
+    }
 }
 
 /// Formats the non-empty fields of one object, one per line, with the values aligned at column `width`. A field named
@@ -305,7 +320,7 @@ pub fn has_chosen_name<'a>(names: impl IntoIterator<Item = Option<&'a str>>) -> 
 
 /// The marked title of a [`table`]'s column for the owners with these names.
 pub fn owner_title<'a>(names: impl IntoIterator<Item = Option<&'a str>>) -> &'static str {
-    if has_chosen_name(names) { "OWNER" } else { "~+OWNER" }
+    if has_chosen_name(names) { "OWNER" } else { UNNAMED_OWNER_TITLE }
 }
 
 /// A cell below [`owner_title`]. An owner without a name is blank in a pipe, and `role/id` on a terminal.

@@ -404,8 +404,8 @@ first() {
 
 all_ended_well() {
   local states
-  within 90 eval '[[ $(hodei job list --limit 1000000 --output json | jq "[.[] | select(.finished_at == null)] | length") == 0 ]]'
-  states=$(hodei job list --limit 1000000 --output json | jq -r '[.[] | select(.name | tostring | startswith("load-")) | .state] | unique | join(" ")')
+  within 90 eval '[[ $(hodei job list --output json | jq "[.[] | select(.finished_at == null)] | length") == 0 ]]'
+  states=$(hodei job list --output json | jq -r '[.[] | select(.name | tostring | startswith("load-")) | .state] | unique | join(" ")')
   expect "their states" "$states" Succeeded
 }
 
@@ -415,7 +415,7 @@ ran_again() {
 
 second() {
   check "after the power cut node and agent form again by themselves" forms_again
-  hodei job list --limit 1000000 --output json | jq -r '.[].id' | sed 's/^/LISTED /' > /dev/ttyS1
+  hodei job list --output json | jq -r '.[].id' | sed 's/^/LISTED /' > /dev/ttyS1
   tell LISTED-ALL
   check "all jobs of the time of the cut have ended well" all_ended_well
   check "the one that ran then was run again" ran_again

@@ -4,7 +4,7 @@
 run=$(cat /proc/sys/kernel/random/uuid)
 
 cancel_unfinished() {
-  hodei-node job list --label "snakemake=$run" --state pending --state scheduled --state running --limit 100000 --output quiet |
+  hodei-node job list --label "snakemake=$run" --state pending --state scheduled --state running --output quiet |
     "$(dirname "$0")/cancel.sh" -
   exit
 }

@@ -10,7 +10,8 @@ use super::job::past_time;
 use crate::{
     Global,
     exit::{CommandResult, Failure},
-    output::{self, Format},
+    output::{self, Cutoff, Format},
+    pages::Pages,
 };
 
 const PAGE_SIZE: u32 = 10_000;
@@ -41,7 +42,9 @@ pub struct Args {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
-        let mut request = ReadAuditRequest {
+        let mut cutoff = Cutoff::new(self.limit.map(|limit| limit as usize));
+        let request = ReadAuditRequest {
+            limit: cutoff.page_size(PAGE_SIZE),
             since_ms: self.since,
             // Raise a given time to at least 1, because the node reads 0 as "no upper bound".
             until_ms: self.until.map_or(0, |until| until.max(1)),
@@ -51,33 +54,27 @@ impl Args {
         };
 
         // Print page by page. `missing` collects a message for each node that did not answer, by node id.
-        let mut shown_lines = 0;
+        let mut pages = Pages::new(&client, request);
         let mut missing = BTreeMap::new();
-        let last_page = loop {
-            request.limit = self.limit.map_or(PAGE_SIZE, |limit| PAGE_SIZE.min(limit - shown_lines));
-            let page = client.read(&request).await?;
-            let lines = page.lines.iter().map(|line| format!("{}\n", render(&line.into(), global.output)));
+        let mut removed_nodes = Vec::new();
+        while cutoff.wants_more()
+            && let Some(page) = pages.next().await?
+        {
+            let lines = cutoff.take(page.lines);
+            let lines = lines.iter().map(|line| format!("{}\n", render(&line.into(), global.output)));
             let has_reader = stdio::text_to_reader(&lines.collect::<String>())?;
             if !has_reader {
                 return Ok(0);
             }
-            shown_lines = shown_lines.saturating_add(u32::try_from(page.lines.len()).unwrap_or(u32::MAX));
 
             for silent in &page.silent_nodes {
                 missing.entry(silent.node).or_insert_with(|| format!("node {}: {}", silent.node, silent.reason));
             }
-            if page.next_page_token.is_empty() || self.limit.is_some_and(|limit| shown_lines >= limit) {
-                break page;
-            }
-            request.page_token = page.next_page_token;
-        };
-
-        if !last_page.next_page_token.is_empty() {
-            output::note(format_args!(
-                "hodei: stopped after {shown_lines} lines; raise `--limit` to see any later ones"
-            ));
+            removed_nodes = page.removed_nodes;
         }
-        for node in last_page.removed_nodes {
+
+        cutoff.note("lines");
+        for node in removed_nodes {
             output::note(format_args!(
                 "hodei: node {node} was removed; its lines are only in audit/ of its data directory"
             ));

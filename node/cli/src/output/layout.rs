@@ -74,6 +74,15 @@ pub(super) fn table(columns: &[Column], max_width: Option<usize>) -> String {
     lines.join("\n")
 }
 
+/// Renders the header and some rows of a long table. No column is narrower than in `widths`, which this updates.
+pub(super) fn block(mut columns: Vec<Column>, widths: &mut Vec<usize>) -> Vec<String> {
+    for (column, earlier) in columns.iter_mut().zip(&*widths) {
+        column.width = column.width.max(*earlier);
+    }
+    *widths = columns.iter().map(|column| column.width).collect();
+    table(&columns, None).split('\n').map(str::to_owned).collect()
+}
+
 fn grid_width(grid: &[&Column]) -> usize {
     width_with_gaps(grid).saturating_sub(COLUMN_GAP)
 }

@@ -173,7 +173,7 @@ class Batch(Job):
         There are two such errors: all workers have declined a task, or the initializer has failed and `_breaker` has stopped the array.
         """
         with suppress(NotFound):
-            failed = self._connection.get(f"{self._path}/tasks", status="FAILED", limit=1000)["items"]
+            failed = list(self._connection.pages(f"{self._path}/tasks", status="FAILED"))
             for task in failed:
                 if _decline_error(task["reason"]):
                     return self.decline_error(task["number"])

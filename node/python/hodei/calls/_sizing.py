@@ -62,6 +62,6 @@ def count_slots(connection: Connection, spec: Json, *, grown: bool = False) -> i
 
 def _are_workers_permanent(connection: Connection) -> bool:
     """Returns whether no worker has a time limit. Returns False if there are no workers, because future workers may have one."""
-    workers = [worker.get("details") or {} for worker in connection.get("/workers", limit=1000)["items"]]
+    workers = [worker.get("details") or {} for worker in connection.pages("/workers")]
     alive = [worker for worker in workers if worker.get("state") in ("Ready", "Busy", "Draining")]
     return bool(alive) and not any(worker.get("ends_at") for worker in alive)

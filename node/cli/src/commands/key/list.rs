@@ -8,6 +8,7 @@ use crate::{
     client::Client,
     exit::{CommandResult, Failure},
     output,
+    pages::Pages,
 };
 
 /// List your API keys, without their secrets. Administrators see all.
@@ -17,16 +18,7 @@ pub struct Args {}
 
 /// All keys that the caller may see.
 pub(super) async fn keys(client: &Client) -> Result<Vec<v1::ApiKey>, Failure> {
-    let mut keys = Vec::new();
-    let mut message = ListKeysRequest::default();
-    loop {
-        let page = client.read(&message).await?;
-        keys.extend(page.keys);
-        if page.next_page_token.is_empty() {
-            return Ok(keys);
-        }
-        message.page_token = page.next_page_token;
-    }
+    Pages::new(client, ListKeysRequest::default()).all().await
 }
 
 impl Args {

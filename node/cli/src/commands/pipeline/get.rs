@@ -7,13 +7,14 @@ use hodei_api_types::summary::state_label;
 use hodei_proto::v1::{GetPipelineRequest, GetPipelineResponse};
 use serde::Serialize;
 
-use super::pipeline_help;
+use super::{PAGE_SIZE, pipeline_help};
 use crate::{
     Global,
     client::Client,
     commands::{job::output::service, progress::JobCounts},
     exit::{CommandResult, Failure},
-    output::{self, Format, Output},
+    output::{self, Cutoff, Format, LimitFlag, Output},
+    pages::Pages,
 };
 
 /// Show a pipeline with its jobs, each after its dependencies.
@@ -22,9 +23,8 @@ use crate::{
 pub struct Args {
     #[arg(value_name = "ID", help = pipeline_help!())]
     pipeline: String,
-    /// Show at most this many jobs, the newest ones
-    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
-    limit: u32,
+    #[command(flatten)]
+    limit: LimitFlag,
 }
 
 impl Output for PipelineAndJobs {
@@ -143,35 +143,33 @@ fn job_row(job: &PipelineJob) -> [String; 9] {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
-        let answer = self.fetch(&client).await?;
+        let mut cutoff = self.limit.cutoff(global.output);
+        let answer = fetch(&client, self.pipeline, &mut cutoff).await?;
+
         output::print(global.output, &PipelineAndJobs::from(&answer))?;
         if global.output == Format::Table {
             service::note_exits_in_pipeline(&client, &answer.jobs).await;
         }
-        if !answer.next_page_token.is_empty() {
-            output::note_more(answer.jobs.len(), "jobs");
-        }
+        cutoff.note("jobs");
         Ok(0)
     }
+}
 
-    /// Fetches the pipeline with up to `--limit` jobs, page by page.
-    async fn fetch(self, client: &Client) -> Result<GetPipelineResponse, Failure> {
-        let limit = self.limit as usize;
-        let mut message = GetPipelineRequest { pipeline: self.pipeline, ..GetPipelineRequest::default() };
-        let mut jobs = Vec::new();
-        loop {
-            message.limit = u32::try_from((limit - jobs.len()).min(1_000)).unwrap_or(1_000);
-            let mut page = client.read(&message).await?;
-            jobs.append(&mut page.jobs);
-            if page.next_page_token.is_empty() || jobs.len() >= limit {
-                return Ok(GetPipelineResponse { jobs, ..page });
-            }
+/// Fetches the pipeline with its newest jobs up to the cutoff. They are printed only at the end, sorted into stages.
+async fn fetch(client: &Client, pipeline: String, cutoff: &mut Cutoff) -> Result<GetPipelineResponse, Failure> {
+    let request = GetPipelineRequest { pipeline, limit: cutoff.page_size(PAGE_SIZE), page_token: String::new() };
+    let mut pages = Pages::new(client, request);
 
-            // Continue by id, because the name may resolve to a newer pipeline by now.
-            message.pipeline = page.pipeline.map_or(message.pipeline, |pipeline| pipeline.id);
-            message.page_token = page.next_page_token;
-        }
+    let mut answer = GetPipelineResponse::default();
+    while cutoff.wants_more()
+        && let Some(page) = pages.next().await?
+    {
+        answer.jobs.extend(cutoff.take(page.jobs));
+        answer.pipeline = page.pipeline;
+        // Continue by id, because the name may resolve to a newer pipeline by now.
+        pages.request.pipeline = answer.pipeline.as_ref().map_or_default(|pipeline| pipeline.id.clone());
     }
+    Ok(answer)
 }
 
 #[cfg(test)]

@@ -1,17 +1,18 @@
 //! `pipeline list`.
 
-use hodei_api_types::json::Pipeline;
+use hodei_api_types::json::{self, Pipeline};
 use hodei_proto::v1::{ListPipelinesRequest, PipelineState};
 
 use super::{
-    check_flags,
+    PAGE_SIZE, check_flags,
     get::{job_counts, labels_text},
 };
 use crate::{
     Global,
     commands::{job::submission::options::Pair, repeats::RepeatFlags},
     exit::CommandResult,
-    output,
+    output::{self, LimitFlag, ListForms, ListPrinter, Table},
+    pages::Pages,
 };
 
 /// List pipelines, newest first.
@@ -35,9 +36,8 @@ pub struct Args {
     team: Option<String>,
     #[command(flatten)]
     repeats: RepeatFlags,
-    /// Show at most this many pipelines
-    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
-    limit: u32,
+    #[command(flatten)]
+    limit: LimitFlag,
 }
 
 fn state(text: &str) -> Result<PipelineState, &'static str> {
@@ -50,7 +50,6 @@ fn state(text: &str) -> Result<PipelineState, &'static str> {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
-        let limit = self.limit as usize;
         let mut message = ListPipelinesRequest {
             name: self.name.unwrap_or_default(),
             states: self.state.into_iter().map(Into::into).collect(),
@@ -62,34 +61,36 @@ impl Args {
         check_flags(&client, &[("a filter", message != ListPipelinesRequest::default())]).await?;
         message.hide_repeats = self.repeats.should_hide(&client, global.output).await?;
 
-        let mut pipelines = Vec::new();
-        let mut has_hidden_repeats = false;
-        let has_more = loop {
-            message.limit = u32::try_from((limit - pipelines.len()).min(1_000)).unwrap_or(1_000);
-            let page = client.read(&message).await?;
-            has_hidden_repeats |= page.has_hidden_repeats;
-            pipelines.extend(page.pipelines.iter().map(Pipeline::from));
-            if page.next_page_token.is_empty() || pipelines.len() >= limit {
-                break !page.next_page_token.is_empty();
-            }
-            message.page_token = page.next_page_token;
-        };
+        let forms =
+            ListForms { plural: "pipelines", table: &table, json: |it| json::value(it), id: |it| it.id.clone() };
+        let mut list = ListPrinter::new(global.output, self.limit, forms);
+        message.limit = list.cutoff.page_size(PAGE_SIZE);
 
-        let owner = output::owner_title(pipelines.iter().map(|pipeline| pipeline.created_by_name.as_deref()));
-        #[rustfmt::skip]
-        let header = [
-            "ID", "NAME", "STATE", "JOBS", "~ENDED", "-FAILED", "+FAILED", "~+DURATION", "UPDATED", owner, "TEAM?",
-            "+LABELS?",
-        ];
-        output::print_list(global.output, &pipelines, header, row, |pipeline| &pipeline.id)?;
-        if has_more {
-            output::note_more(pipelines.len(), "pipelines");
+        let mut pages = Pages::new(&client, message);
+        let mut has_hidden_repeats = false;
+        while list.wants_more()
+            && let Some(page) = pages.next().await?
+        {
+            has_hidden_repeats |= page.has_hidden_repeats;
+            list.push(page.pipelines.iter().map(Pipeline::from).collect())?;
         }
+
+        list.finish()?;
         if has_hidden_repeats {
             self.repeats.note_hidden();
         }
         Ok(0)
     }
+}
+
+fn table(pipelines: &[Pipeline]) -> Table<'static> {
+    let owner = output::owner_title(pipelines.iter().map(|pipeline| pipeline.created_by_name.as_deref()));
+    #[rustfmt::skip]
+    let header = [
+        "ID", "NAME", "STATE", "JOBS", "~ENDED", "-FAILED", "+FAILED", "~+DURATION", "UPDATED", owner, "TEAM?",
+        "+LABELS?",
+    ];
+    Table::new(header, pipelines.iter().map(row))
 }
 
 fn row(pipeline: &Pipeline) -> [String; 12] {

@@ -20,6 +20,8 @@ use crate::{
     exit::{CommandFuture, Failure},
 };
 
+const PAGE_SIZE: u32 = 1_000;
+
 /// Run and manage pipelines.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  hodei-node pipeline run -f release.toml")]

@@ -22,6 +22,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::{
+    PAGE_SIZE,
     cancel::note_rollbacks,
     check_flags,
     get::{job_counts, reason_cell},
@@ -59,6 +60,7 @@ use crate::{
     },
     exit::{CommandResult, Failure, code},
     output::{self, Format, Output},
+    pages::Pages,
 };
 
 pub const SUBMIT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -66,7 +68,6 @@ pub const SUBMIT_TIMEOUT: Duration = Duration::from_secs(120);
 const MAX_FOLLOWED_JOBS: u32 = 10_000;
 /// How many failed jobs, and how many allowed failures, are listed by name at the end of a pipeline.
 const MAX_NAMED_FAILURES: usize = 20;
-const PAGE_SIZE: u32 = 1_000;
 /// How long a pipeline may be blocked by its concurrency limits before the user is told so.
 const ADMISSION_DELAY: Duration = Duration::from_millis(300);
 
@@ -546,16 +547,8 @@ pub async fn get_summary(client: &Client, pipeline: &str) -> Result<GetPipelineR
 
 /// All jobs of a pipeline, newest first.
 pub async fn all_jobs(client: &Client, pipeline: &str) -> Result<Vec<PipelineJob>, Failure> {
-    let mut jobs = Vec::new();
-    let mut next = String::new();
-    loop {
-        let page = page(client, pipeline, PAGE_SIZE, next).await?;
-        jobs.extend(page.jobs);
-        next = page.next_page_token;
-        if next.is_empty() {
-            return Ok(jobs);
-        }
-    }
+    let request = GetPipelineRequest { pipeline: pipeline.to_owned(), limit: PAGE_SIZE, page_token: String::new() };
+    Pages::new(client, request).all().await
 }
 
 async fn page(client: &Client, pipeline: &str, limit: u32, page_token: String) -> Result<GetPipelineResponse, Failure> {

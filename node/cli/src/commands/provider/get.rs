@@ -11,11 +11,8 @@ use crate::{
     Global,
     commands::worker::cores_text,
     exit::CommandResult,
-    output::{self, Output},
+    output::{self, LimitFlag, Output},
 };
-
-/// The maximum number of workers in a node's response.
-const MAX_WORKERS: usize = 1_000;
 
 /// Show a provider with its capabilities, workers and errors.
 #[derive(Debug, clap::Args)]
@@ -23,6 +20,8 @@ const MAX_WORKERS: usize = 1_000;
 pub struct Args {
     /// The provider's name
     name: String,
+    #[command(flatten)]
+    limit: LimitFlag,
 }
 
 impl Output for ProviderAndWorkers {
@@ -82,13 +81,12 @@ fn capabilities_text(engine: &EngineCapabilities) -> String {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let request = GetProviderHealthRequest { name: self.name, with_capabilities: true };
-        let details = ProviderAndWorkers::from(global.client()?.read(&request).await?);
-        output::print(global.output, &details)?;
+        let mut answer = global.client()?.read(&request).await?;
+        let mut cutoff = self.limit.cutoff(global.output);
+        answer.workers = cutoff.take(answer.workers);
 
-        let shown = details.made.len();
-        if shown >= MAX_WORKERS {
-            output::note(format_args!("hodei: only the newest {shown} workers are shown; there may be more"));
-        }
+        output::print(global.output, &ProviderAndWorkers::from(answer))?;
+        cutoff.note("workers");
         Ok(0)
     }
 }

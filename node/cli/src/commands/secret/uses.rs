@@ -1,44 +1,49 @@
 //! `secret uses [NAME]`.
 
-use hodei_api_types::json::SecretUse;
+use hodei_api_types::json::{self, SecretUse};
 use hodei_proto::v1::ListSecretUsesRequest;
 
-use crate::{Global, commands::job::status::show::worker_cell, exit::CommandResult, output};
+use crate::{
+    Global,
+    commands::job::status::show::worker_cell,
+    exit::CommandResult,
+    output::{self, LimitFlag, ListForms, ListPrinter, Table},
+    pages::Pages,
+};
+
+const PAGE_SIZE: u32 = 1_000;
 
 /// List the attempts that were assigned with secrets, newest first, even if they could not start. The list outlasts the jobs.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  hodei-node secret uses db/password --limit 1000 --output json")]
+#[command(after_help = "Example:\n  hodei-node secret uses db/password --output json")]
 pub struct Args {
     /// Only uses of this secret, even if it does not exist any more
     name: Option<String>,
-    /// Show at most this many uses
-    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
-    limit: u32,
+    #[command(flatten)]
+    limit: LimitFlag,
 }
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
-        let name = self.name.unwrap_or_default();
-        let mut message = ListSecretUsesRequest { name, limit: self.limit, page_token: String::new() };
-
-        let mut uses = Vec::new();
-        let has_more = loop {
-            let page = client.read(&message).await?;
-            message.limit = message.limit.saturating_sub(u32::try_from(page.uses.len()).unwrap_or(u32::MAX));
-            uses.extend(page.uses.iter().map(SecretUse::from));
-            if page.next_page_token.is_empty() || message.limit == 0 {
-                break !page.next_page_token.is_empty();
-            }
-            message.page_token = page.next_page_token;
-        };
-
         let header = ["TIME", "NAME", "VERSION", "JOB", "+JOB NAME?", "WORKER=HOST", "OWNER"];
-        output::print_list(global.output, &uses, header, row, |used| &used.job_id)?;
-        if has_more {
-            output::note_more(uses.len(), "uses");
+        let forms = ListForms {
+            plural: "uses",
+            table: &|uses| Table::new(header, uses.iter().map(row)),
+            json: |used| json::value(used),
+            id: |used| used.job_id.clone(),
+        };
+        let mut list = ListPrinter::new(global.output, self.limit, forms);
+
+        let name = self.name.unwrap_or_default();
+        let limit = list.cutoff.page_size(PAGE_SIZE);
+        let mut pages = Pages::new(&client, ListSecretUsesRequest { name, limit, page_token: String::new() });
+        while list.wants_more()
+            && let Some(page) = pages.next().await?
+        {
+            list.push(page.uses.iter().map(SecretUse::from).collect())?;
         }
-        Ok(0)
+        list.finish().map(|()| 0)
     }
 }
 

@@ -8,6 +8,7 @@ use crate::{
     client::Client,
     exit::{CommandResult, Failure},
     output,
+    pages::Pages,
 };
 
 /// List tokens, without their secrets.
@@ -17,16 +18,7 @@ pub struct Args {}
 
 /// All tokens that the cluster knows.
 pub(super) async fn tokens(client: &Client) -> Result<Vec<v1::Token>, Failure> {
-    let mut tokens = Vec::new();
-    let mut message = ListTokensRequest::default();
-    loop {
-        let page = client.read(&message).await?;
-        tokens.extend(page.tokens);
-        if page.next_page_token.is_empty() {
-            return Ok(tokens);
-        }
-        message.page_token = page.next_page_token;
-    }
+    Pages::new(client, ListTokensRequest::default()).all().await
 }
 
 impl Args {

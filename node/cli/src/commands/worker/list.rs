@@ -9,6 +9,7 @@ use crate::{
     commands::job::submission::options::Pair,
     exit::{CommandResult, Failure},
     output,
+    pages::Pages,
 };
 
 const PAGE_WORKERS: u32 = 1_000;
@@ -48,14 +49,13 @@ pub fn has_labels(worker: &Worker, labels: &[Pair]) -> bool {
 
 /// Fetches the workers and the cluster's warnings about them. `all` includes workers that are gone.
 pub async fn read_workers(client: &Client, all: bool, stale: bool) -> Result<(Vec<Worker>, Vec<String>), Failure> {
-    let mut message = GetAvailableWorkersRequest { stale, all, limit: PAGE_WORKERS, ..Default::default() };
+    let request = GetAvailableWorkersRequest { stale, all, limit: PAGE_WORKERS, ..Default::default() };
+    let mut pages = Pages::new(client, request);
     let mut workers = Vec::new();
-    loop {
-        let page = client.read(&message).await?;
+    let mut warnings = Vec::new();
+    while let Some(page) = pages.next().await? {
         workers.extend(page.workers);
-        if page.next_page_token.is_empty() {
-            return Ok((workers, page.warnings));
-        }
-        message.page_token = page.next_page_token;
+        warnings = page.warnings;
     }
+    Ok((workers, warnings))
 }

@@ -126,7 +126,7 @@ impl Providers {
         let workers = view.state.provisioned_workers().rev().filter(|worker| worker.provider == provider.name);
         Ok(GetProviderHealthResponse {
             provider: Some(call.redact(&view.state, providers::provider(&view.state, provider))),
-            workers: call.redact(&view.state, workers.take(1_000).map(providers::provisioned_worker).collect()),
+            workers: call.redact(&view.state, workers.map(providers::provisioned_worker).collect()),
             capabilities,
             position: Some(describe::position(view.position)),
         })

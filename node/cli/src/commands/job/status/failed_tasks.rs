@@ -4,7 +4,7 @@ use futures::future::join_all;
 use hodei_proto::v1::{Job, JobState};
 
 use super::{get::get, show, tasks};
-use crate::{client::Client, commands::job::task_of};
+use crate::{client::Client, commands::job::task_of, pages::Pages};
 
 const MAX_LISTED_TASKS: usize = 5;
 
@@ -16,8 +16,15 @@ pub async fn notes(client: &Client, job: &Job, name: Option<&str>) -> Vec<String
     let of_array = name.map_or_default(|name| format!(" of {name}"));
 
     // Ignore errors: the job has ended, so an outage must not change the exit code.
-    let failed = tasks::list(client, &job.id, &[JobState::Failed, JobState::Timeout], MAX_LISTED_TASKS).await;
-    let mut notes = join_all(failed.unwrap_or_default().into_iter().map(async |task| {
+    let mut pages = Pages::new(client, tasks::request(&job.id, &[JobState::Failed, JobState::Timeout]));
+    let mut failed = Vec::new();
+    while failed.len() < MAX_LISTED_TASKS
+        && let Ok(Some(page)) = pages.next().await
+    {
+        failed.extend(page.tasks);
+    }
+
+    let mut notes = join_all(failed.into_iter().take(MAX_LISTED_TASKS).map(async |task| {
         let task_job = get(client, &task_of(&job.id, Some(task.number)), false).await.ok();
         let entry = task_job.as_ref().and_then(show::entry).map_or_default(|entry| format!(" ({entry})"));
         let reason = task.reason.as_ref().map_or_default(|reason| format!(": {}", show::reason_text(reason)));

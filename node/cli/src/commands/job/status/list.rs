@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use hodei_api_types::json;
 use hodei_client::pki::user::UserIdentity;
-use hodei_proto::v1::{Job, JobState, ListJobsRequest};
+use hodei_proto::v1::{Job, JobState, ListJobsRequest, ListJobsResponse};
 
-use super::show::{JobList, is_skipped};
+use super::show::{is_skipped, job_table};
 use crate::{
     Global,
-    client::Client,
     commands::{
         job::{past_time, submission::options::Pair},
         repeats::RepeatFlags,
@@ -16,13 +16,12 @@ use crate::{
     },
     exit::{CommandResult, Failure},
     identity::Target,
-    output::{self, Format},
+    output::{Format, LimitFlag, ListForms, ListPrinter},
+    pages::Pages,
 };
 
-/// The highest limit that a node accepts. A cluster keeps fewer jobs than this.
+/// The highest limit that a node accepts. Nodes before 0.9.0 end the list at the limit, so it is not a page's size.
 const MAX_JOBS: u32 = 1_000_000;
-/// How many jobs are read at once if the client has to filter them.
-const FILTERED_PAGE_SIZE: u32 = 1_000;
 
 /// List jobs, newest first.
 #[derive(Debug, clap::Args)]
@@ -56,9 +55,8 @@ pub struct Args {
     wide: bool,
     #[command(flatten)]
     repeats: RepeatFlags,
-    /// Show at most this many jobs
-    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_JOBS)))]
-    limit: u32,
+    #[command(flatten)]
+    limit: LimitFlag,
     /// Accept an answer that may be out of date; works even if most nodes are down
     #[arg(long)]
     stale: bool,
@@ -116,93 +114,71 @@ fn state_filter(text: &str) -> Result<StateFilter, String> {
 
 impl Args {
     pub async fn run(mut self, global: &Global) -> CommandResult {
-        let limit = self.limit as usize;
-        let is_wide = self.wide;
-        let stale = self.stale;
-        let repeats = self.repeats;
         let client = global.client()?;
+        let format = global.output;
         if self.mine {
             let user = UserIdentity::read(&Target::resolve(global)?.identity)?;
             self.user = Some(user.subject()?.caller.to_string());
         }
 
-        let (mut jobs, has_hidden_repeats) = self.list(&client, global.output).await?;
-        let is_truncated = jobs.len() > limit;
-        jobs.truncate(limit);
+        let mut hosts = None;
+        if self.wide && format == Format::Table {
+            let (workers, _) = read_workers(&client, true, self.stale).await?;
+            hosts = Some(workers.into_iter().map(|worker| (worker.id, worker.hostname)).collect());
+        }
+        let forms = ListForms {
+            plural: "jobs",
+            table: &|jobs| job_table(jobs, hosts.as_ref()),
+            json: |job| json::value(json::Job::from(job)),
+            id: |job| job.id.clone(),
+        };
+        let mut list = ListPrinter::new(format, self.limit, forms);
 
-        if is_wide && global.output == Format::Table {
-            let (workers, _) = read_workers(&client, true, stale).await?;
-            let hosts = workers.into_iter().map(|worker| (worker.id, worker.hostname)).collect();
-            output::print_value(Format::Table, &JobList(jobs).table_with(Some(&hosts)), (), "")?;
-        } else {
-            output::print(global.output, &JobList(jobs))?;
-        }
-        if is_truncated {
-            output::note_more(limit, "jobs");
-        }
-        if has_hidden_repeats {
-            repeats.note_hidden();
-        }
-        Ok(0)
-    }
-
-    /// Lists up to one job more than `--limit`, so that the caller can tell whether the list is truncated. Also
-    /// returns whether repeats were hidden.
-    async fn list(self, client: &Client, format: Format) -> Result<(Vec<Job>, bool), Failure> {
         let states: BTreeSet<i32> = self.state.iter().flat_map(|filter| filter.states()).map(i32::from).collect();
         let is_filtered_here = self.state.iter().any(|filter| !matches!(filter, StateFilter::State(_)));
-        let limit = self.limit.saturating_add(1).min(MAX_JOBS);
-        let is_search = self.name.is_some() || self.since.is_some();
-        let hide_repeats = self.repeats.should_hide(client, format).await?;
-        let mut message = ListJobsRequest {
+        let request = ListJobsRequest {
             states: states.into_iter().collect(),
             labels: Pair::map(self.label),
-            limit: if is_filtered_here { FILTERED_PAGE_SIZE } else { limit },
+            limit: if is_filtered_here { MAX_JOBS } else { list.cutoff.page_size(MAX_JOBS) },
             stale: self.stale,
             user: self.user.unwrap_or_default(),
             worker: self.worker.unwrap_or_default(),
             name_pattern: self.name.unwrap_or_default(),
             submitted_since_ms: self.since.unwrap_or_default(),
             summary: format == Format::Table,
-            hide_repeats,
+            hide_repeats: self.repeats.should_hide(&client, format).await?,
             ..Default::default()
         };
 
-        let limit = limit as usize;
-        let mut jobs: Vec<Job> = Vec::new();
+        let mut pages = Pages::new(&client, request);
         let mut has_hidden_repeats = false;
-        loop {
-            let page = client.read(&message).await?;
-            if page.user_id.is_empty() && !message.user.is_empty() {
-                return Err(Failure::other(
-                    "--user: the node runs a release without this filter; upgrade the cluster first",
-                ));
-            }
-            if page.worker_id.is_empty() && !message.worker.is_empty() {
-                return Err(Failure::other(
-                    "--worker: the node runs a release without this filter; upgrade the cluster first",
-                ));
-            }
-            if is_search && !page.knows_search {
-                return Err(Failure::other(
-                    "--name, --since: the node runs a release without these filters; upgrade the cluster first",
-                ));
-            }
-
+        while list.wants_more()
+            && let Some(mut page) = pages.next().await?
+        {
+            check_filters(&pages.request, &page)?;
             has_hidden_repeats |= page.has_hidden_repeats;
-            let is_wanted = |job: &Job| !is_filtered_here || self.state.iter().any(|filter| filter.matches(job));
-            jobs.extend(page.jobs.into_iter().filter(is_wanted));
-            if page.next_page_token.is_empty() || jobs.len() >= limit {
-                jobs.truncate(limit);
-                return Ok((jobs, has_hidden_repeats));
-            }
-
-            message.page_token = page.next_page_token;
-            if !is_filtered_here {
-                message.limit = u32::try_from(limit - jobs.len()).unwrap_or(u32::MAX);
-            }
+            page.jobs.retain(|job| !is_filtered_here || self.state.iter().any(|filter| filter.matches(job)));
+            list.push(page.jobs)?;
         }
+
+        list.finish()?;
+        if has_hidden_repeats {
+            self.repeats.note_hidden();
+        }
+        Ok(0)
     }
+}
+
+/// Fails if the node has ignored a filter of the request.
+fn check_filters(request: &ListJobsRequest, page: &ListJobsResponse) -> Result<(), Failure> {
+    let filters = [
+        ("--user", !request.user.is_empty() && page.user_id.is_empty()),
+        ("--worker", !request.worker.is_empty() && page.worker_id.is_empty()),
+        ("--name", !request.name_pattern.is_empty() && !page.knows_search),
+        ("--since", request.submitted_since_ms != 0 && !page.knows_search),
+    ];
+    let Some((flag, _)) = filters.into_iter().find(|(_, is_ignored)| *is_ignored) else { return Ok(()) };
+    Err(Failure::other(format!("{flag}: the node runs a release without this filter; upgrade the cluster first")))
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use crate::{
     commands::{job::submission::array, progress::job_count_text, transfer::files_text},
-    output::{self, Output, is_hidden},
+    output::{self, Output, Table, is_hidden},
 };
 
 mod attempts;
@@ -212,53 +212,51 @@ pub fn entry(job: &Job) -> Option<String> {
     Some(job.task.as_ref()?.entry.as_ref()?.replace(char::is_control, " "))
 }
 
-impl JobList {
-    /// Formats the table. `hosts` maps worker ids to host names; if it is given, the table is the wide one.
-    pub fn table_with(&self, hosts: Option<&BTreeMap<String, String>>) -> String {
-        let rows = self.0.iter().map(|job| {
-            let summary = summary(job);
-            let host = hosts.and_then(|hosts| hosts.get(&job.worker_id)).cloned().unwrap_or_default();
-            let restore_note =
-                job.hold.as_ref().is_some_and(attempts::is_restore_hold).then_some("held since the restore");
-            let piped_reason = match &job.reason {
-                Some(reason) => reason_text(reason),
-                None if summary.fits_nothing => summary.reason.clone(),
-                None => String::new(),
-            };
+/// The table of jobs. `hosts` maps worker ids to host names; if it is given, the table is the wide one.
+pub fn job_table(jobs: &[Job], hosts: Option<&BTreeMap<String, String>>) -> Table<'static> {
+    let rows = jobs.iter().map(|job| {
+        let summary = summary(job);
+        let host = hosts.and_then(|hosts| hosts.get(&job.worker_id)).cloned().unwrap_or_default();
+        let restore_note = job.hold.as_ref().is_some_and(attempts::is_restore_hold).then_some("held since the restore");
+        let piped_reason = match &job.reason {
+            Some(reason) => reason_text(reason),
+            None if summary.fits_nothing => summary.reason.clone(),
+            None => String::new(),
+        };
 
-            [
-                output::short(&job.id),
-                job.name.clone(),
-                state(job.state()).to_owned(),
-                summary.state,
-                restore_note.map_or(piped_reason, str::to_owned),
-                job.attempt.to_string(),
-                output::short(&job.worker_id),
-                host,
-                hosts.and(job.spec.as_ref()).map_or_default(gpus_text),
-                // The summary has no host if it was computed here, or the cluster has forgotten the worker.
-                json::text(&summary.host).unwrap_or_else(|| placed_on(job)),
-                summary.duration_ms.map_or_default(duration_text),
-                hosts.and(summary.time_left_ms).map_or_default(duration_text),
-                summary.requested,
-                summary.used,
-                time(job.submitted_at_ms),
-                owner_cell(job),
-                team(job).unwrap_or_default(),
-                restore_note.map_or(summary.reason, str::to_owned),
-            ]
-        });
+        [
+            output::short(&job.id),
+            job.name.clone(),
+            state(job.state()).to_owned(),
+            summary.state,
+            restore_note.map_or(piped_reason, str::to_owned),
+            job.attempt.to_string(),
+            output::short(&job.worker_id),
+            host,
+            hosts.and(job.spec.as_ref()).map_or_default(gpus_text),
+            // The summary has no host if it was computed here, or the cluster has forgotten the worker.
+            json::text(&summary.host).unwrap_or_else(|| placed_on(job)),
+            summary.duration_ms.map_or_default(duration_text),
+            hosts.and(summary.time_left_ms).map_or_default(duration_text),
+            summary.requested,
+            summary.used,
+            time(job.submitted_at_ms),
+            owner_cell(job),
+            team(job).unwrap_or_default(),
+            restore_note.map_or(summary.reason, str::to_owned),
+        ]
+    });
 
-        // `output::table` explains the marks `+`, `-`, `~` and `?`.
-        let submitted = if hosts.is_some() { "SUBMITTED" } else { "~SUBMITTED" };
-        let owner = output::owner_title(self.0.iter().map(|job| Some(job.submitted_by.as_ref()?.name.as_str())));
-        #[rustfmt::skip]
-        let header = [
-            "ID", "NAME", "-STATE", "+STATE", "-REASON", "-ATTEMPT", "-WORKER", "-HOST?", "GPUS?", "+HOST?", "+DURATION?",
-            "+LEFT?", "+REQUESTED?", "+USED?", submitted, owner, "TEAM?", "+REASON?",
-        ];
-        output::table(header, rows)
-    }
+    // `output::table` explains the marks `+`, `-`, `~` and `?`.
+    let [host, gpus, submitted] =
+        if hosts.is_some() { ["-HOST?", "GPUS?", "SUBMITTED"] } else { ["+HOST?", "+GPUS?", "~SUBMITTED"] };
+    let owner = output::owner_title(jobs.iter().map(|job| Some(job.submitted_by.as_ref()?.name.as_str())));
+    #[rustfmt::skip]
+    let header = [
+        "ID", "NAME", "-STATE", "+STATE", "-REASON", "-ATTEMPT", "-WORKER", host, gpus, "+HOST?", "+DURATION?",
+        "+LEFT?", "+REQUESTED?", "+USED?", submitted, owner, "TEAM?", "+REASON?",
+    ];
+    Table::new(header, rows)
 }
 
 fn owner_cell(job: &Job) -> String {
@@ -291,7 +289,7 @@ fn gpus_text(spec: &JobSpec) -> String {
 
 impl Output for JobList {
     fn table(&self) -> String {
-        self.table_with(None)
+        job_table(&self.0, None).render()
     }
 
     fn json(&self) -> impl Serialize {
@@ -405,8 +403,9 @@ mod tests {
             summary: Some(Box::new(JobSummary { time_left_ms: Some(3_900_000), ..JobSummary::default() })),
             ..Job::default()
         };
-        let tables =
-            || JobDetails(job.clone()).table() + &JobList(vec![job.clone()]).table_with(Some(&BTreeMap::new()));
+        let tables = || {
+            JobDetails(job.clone()).table() + &job_table(std::slice::from_ref(&job), Some(&BTreeMap::new())).render()
+        };
 
         let shown = output::as_on_terminal(tables);
         assert!(shown.contains("17h, 1h 05m left") && shown.contains("LEFT"), "{shown}");

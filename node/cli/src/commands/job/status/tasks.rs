@@ -1,29 +1,34 @@
 //! `job tasks`.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{self, BufReader, BufWriter, Seek as _},
+};
 
 use hodei_api_types::{
     json::{self, state},
     reason::reason_text,
 };
 use hodei_proto::v1::{JobState, ListTasksRequest, Task};
-use serde::Serialize;
+use tempfile::SpooledTempFile;
 
 use super::{ending::is_final_state, get::get, show};
 use crate::{
     Global,
-    client::Client,
     commands::job::{job_help, selector},
     exit::{CommandResult, Failure},
-    output::{self, Format, Output},
+    output::{self, Cutoff, Format, LimitFlag, ListForms, ListPrinter, Table},
+    pages::Pages,
 };
 
 const PAGE_SIZE: u32 = 1_000;
+/// A larger CSV waits in a temporary file.
+const MAX_CSV_BYTES_IN_MEMORY: usize = 8 << 20;
 
 /// List the tasks of an array.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node job tasks scan --failed\n  hodei-node job tasks scan --output csv --limit 1000000 > results.csv\n  hodei-node job logs scan --task 7"
+    after_help = "Example:\n  hodei-node job tasks scan --failed\n  hodei-node job tasks scan --output csv > results.csv\n  hodei-node job logs scan --task 7"
 )]
 pub struct Args {
     #[arg(value_name = "ID", help = job_help!())]
@@ -34,56 +39,42 @@ pub struct Args {
     /// Only tasks that failed or timed out
     #[arg(long, conflicts_with = "state")]
     failed: bool,
-    /// Show at most this many tasks
-    #[arg(long, value_name = "N", default_value_t = PAGE_SIZE, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
-    limit: u32,
+    #[command(flatten)]
+    limit: LimitFlag,
 }
 
-struct Tasks(Vec<Task>);
-
-impl Output for Tasks {
-    fn table(&self) -> String {
-        let rows = self.0.iter().map(|task| {
-            [
-                task.number.to_string(),
-                state(task.state()).to_owned(),
-                task.reason.as_ref().map_or_default(show::reason_text),
-                duration(task),
-                show::worker_cell(&task.hostname, &task.worker_id),
-                output::short(&task.job_id),
-            ]
-        });
-
-        if self.0.iter().all(|task| task.entry.is_none()) {
-            return output::table(["TASK", "STATE", "REASON", "TOOK=DURATION", "WORKER=HOST", "JOB"], rows);
-        }
-
-        let rows = rows.zip(&self.0).map(|([number, state, reason, took, worker, job], task)| {
-            let entry = task.entry.as_deref().unwrap_or_default().replace(char::is_control, " ");
-            [number, state, reason, took, worker, job, entry]
-        });
-        output::table(["TASK", "STATE", "REASON", "TOOK=DURATION", "WORKER=HOST", "JOB", "ENTRY"], rows)
-    }
-
-    fn json(&self) -> impl Serialize {
-        self.0.iter().map(json::Task::from).collect::<Vec<_>>()
-    }
-
-    fn quiet(&self) -> String {
-        self.0.iter().map(|task| task.number.to_string()).collect::<Vec<_>>().join("\n")
-    }
+fn table(tasks: &[Task]) -> Table<'static> {
+    let rows = tasks.iter().map(|task| {
+        [
+            task.number.to_string(),
+            state(task.state()).to_owned(),
+            task.reason.as_ref().map_or_default(show::reason_text),
+            duration(task),
+            show::worker_cell(&task.hostname, &task.worker_id),
+            output::short(&task.job_id),
+            task.entry.as_deref().unwrap_or_default().replace(char::is_control, " "),
+        ]
+    });
+    Table::new(["TASK", "STATE", "REASON", "TOOK=DURATION", "WORKER=HOST", "JOB", "ENTRY?"], rows)
 }
 
-/// Formats a header and a record for each task. The values that tasks have reported become columns `values.NAME`.
-fn csv(tasks: &[Task]) -> impl Iterator<Item = String> {
-    let names: BTreeSet<_> = tasks.iter().flat_map(|task| task.values.keys()).collect();
-    let fixed_columns =
+/// The tasks as CSV. Each value that a task has reported becomes a column `values.NAME`, so the header needs all tasks.
+struct Csv {
+    value_names: BTreeSet<String>,
+    /// For each task, a JSON array of its fixed cells and its values.
+    spool: BufWriter<SpooledTempFile>,
+}
+
+impl Csv {
+    const FIXED_COLUMNS: [&str; 9] =
         ["task", "entry", "state", "exit_code", "reason", "started_at", "finished_at", "worker_id", "job_id"];
-    let header = fixed_columns.map(str::to_owned).into_iter().chain(names.iter().map(|name| format!("values.{name}")));
-    let header = output::csv_record(header);
 
-    let record = move |task: &Task| {
-        let fixed_columns = [
+    fn new() -> Self {
+        Self { value_names: BTreeSet::new(), spool: BufWriter::new(SpooledTempFile::new(MAX_CSV_BYTES_IN_MEMORY)) }
+    }
+
+    fn add(&mut self, task: Task) -> io::Result<()> {
+        let cells = [
             task.number.to_string(),
             task.entry.clone().unwrap_or_default(),
             state(task.state()).to_owned(),
@@ -91,14 +82,30 @@ fn csv(tasks: &[Task]) -> impl Iterator<Item = String> {
             task.reason.as_ref().map_or_default(reason_text),
             json::time(task.started_at_ms).unwrap_or_default(),
             json::time(task.finished_at_ms).unwrap_or_default(),
-            task.worker_id.clone(),
-            task.job_id.clone(),
+            task.worker_id,
+            task.job_id,
         ];
-        let values = names.iter().map(|name| task.values.get(*name).cloned().unwrap_or_default());
-        output::csv_record(fixed_columns.into_iter().chain(values))
-    };
+        serde_json::to_writer(&mut self.spool, &(cells, &task.values))?;
+        self.value_names.extend(task.values.into_keys());
+        Ok(())
+    }
 
-    std::iter::once(header).chain(tasks.iter().map(record))
+    /// The header, and a record for each task.
+    fn records(self) -> io::Result<impl Iterator<Item = io::Result<String>>> {
+        let names = self.value_names;
+        let value_columns = names.iter().map(|name| format!("values.{name}"));
+        let header = output::csv_record(Self::FIXED_COLUMNS.map(str::to_owned).into_iter().chain(value_columns));
+
+        let mut spool = self.spool.into_inner()?;
+        spool.rewind()?;
+        let tasks = serde_json::Deserializer::from_reader(BufReader::new(spool)).into_iter();
+        let records = tasks.map(move |task| {
+            let (cells, mut values): (Vec<String>, BTreeMap<String, String>) = task?;
+            let values = names.iter().map(|name| values.remove(name).unwrap_or_default());
+            Ok(output::csv_record(cells.into_iter().chain(values)))
+        });
+        Ok(std::iter::once(Ok(header)).chain(records))
+    }
 }
 
 /// The run time of an ended task. On a terminal, a running task also shows its run time so far.
@@ -116,54 +123,57 @@ fn duration(task: &Task) -> String {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
-        let is_csv = global.output == Format::Csv;
-        let limit = self.limit as usize;
-
+        // All pages are requested by id, because the name may resolve to a newer array meanwhile.
+        let array = get(&client, &self.job, false).await?;
         let states = if self.failed { vec![JobState::Failed, JobState::Timeout] } else { self.state };
-        let mut tasks = list(&client, &self.job, &states, limit.saturating_add(1)).await?;
-        let is_truncated = tasks.len() > limit;
-        tasks.truncate(limit);
+        let mut pages = Pages::new(&client, request(&array.id, &states));
 
-        // Entries and values may be missing because the caller may not read them.
-        if tasks.iter().all(|task| task.entry.is_none() && task.values.is_empty())
-            && let Some(private) = show::private_text(&get(&client, &self.job, false).await?)
-        {
-            output::note(format_args!("note: the entries, values and messages of the array are {private}"));
-        }
-
-        if is_csv {
-            for record in csv(&tasks) {
-                output::data(&record)?;
-            }
+        if global.output == Format::Csv {
+            print_csv(pages, self.limit.cutoff(Format::Csv)).await?;
         } else {
-            output::print(global.output, &Tasks(tasks))?;
+            let forms = ListForms {
+                plural: "tasks",
+                table: &table,
+                json: |task| json::value(json::Task::from(task)),
+                id: |task| task.number.to_string(),
+            };
+            let mut list = ListPrinter::new(global.output, self.limit, forms);
+            while list.wants_more()
+                && let Some(page) = pages.next().await?
+            {
+                list.push(page.tasks)?;
+            }
+            list.finish()?;
         }
-        if is_truncated {
-            output::note_more(limit, "tasks");
+
+        if let Some(private) = show::private_text(&array) {
+            output::note(format_args!("note: the entries, values and messages of the array are {private}"));
         }
         Ok(0)
     }
 }
 
-pub(in crate::commands::job) async fn list(
-    client: &Client,
-    array: &str,
-    states: &[JobState],
-    limit: usize,
-) -> Result<Vec<Task>, Failure> {
-    let states = states.iter().map(|state| (*state).into()).collect();
-    let mut message = ListTasksRequest { array: selector(array), states, limit: PAGE_SIZE, ..Default::default() };
+async fn print_csv(mut pages: Pages<'_, ListTasksRequest>, mut cutoff: Cutoff) -> Result<(), Failure> {
+    let spool_failure = |error| Failure::other(format!("cannot keep the tasks in a temporary file: {error}"));
 
-    let mut tasks = Vec::new();
-    loop {
-        let page = client.read(&message).await?;
-        tasks.extend(page.tasks);
-        if page.next_page_token.is_empty() || tasks.len() >= limit {
-            tasks.truncate(limit);
-            return Ok(tasks);
-        }
-        message.page_token = page.next_page_token;
+    let mut csv = Csv::new();
+    while cutoff.wants_more()
+        && let Some(page) = pages.next().await?
+    {
+        cutoff.take(page.tasks).into_iter().try_for_each(|task| csv.add(task)).map_err(spool_failure)?;
     }
+
+    for record in csv.records().map_err(spool_failure)? {
+        output::data(&record.map_err(spool_failure)?)?;
+    }
+    cutoff.note("tasks");
+    Ok(())
+}
+
+/// The request for an array's tasks in these states, or in any state if there is none.
+pub fn request(array: &str, states: &[JobState]) -> ListTasksRequest {
+    let states = states.iter().map(|state| (*state).into()).collect();
+    ListTasksRequest { array: selector(array), states, limit: PAGE_SIZE, ..Default::default() }
 }
 
 #[cfg(test)]
@@ -179,9 +189,12 @@ mod tests {
             values: [(name.to_owned(), value.to_owned())].into(),
             ..Task::default()
         };
-        let tasks = [task(1, "a,\"b\"", "loss", "-0.5"), task(3, "=1+1", "note", "-2+3")];
+        let mut csv = Csv::new();
+        csv.add(task(1, "a,\"b\"", "loss", "-0.5")).unwrap();
+        csv.add(task(3, "=1+1", "note", "-2+3")).unwrap();
+
         assert_eq!(
-            csv(&tasks).collect::<Vec<_>>(),
+            csv.records().unwrap().map(Result::unwrap).collect::<Vec<_>>(),
             [
                 "task,entry,state,exit_code,reason,started_at,finished_at,worker_id,job_id,values.loss,values.note",
                 r#"1,"a,""b""",Succeeded,,,,,,,-0.5,"#,

@@ -29,6 +29,7 @@ use crate::{
     exit::{Failure, code},
     identity::Target,
     output,
+    pages::Pages,
 };
 
 pub const CONCURRENT_REQUESTS: usize = 32;
@@ -127,7 +128,7 @@ async fn list(
     scope: Scope<'_>,
     mut should_continue: impl FnMut(&[Job]) -> bool,
 ) -> Result<Vec<Job>, Failure> {
-    let mut request = ListJobsRequest {
+    let request = ListJobsRequest {
         states: states(scope),
         limit: MAX_JOBS,
         brief: !scope.has_details,
@@ -136,17 +137,16 @@ async fn list(
         ..ListJobsRequest::default()
     };
 
+    let mut pages = Pages::new(client, request);
     let mut jobs = Vec::new();
     let mut has_hidden_repeats = false;
-    loop {
-        let page = client.read(&request).await?;
-        let is_last = page.next_page_token.is_empty() || !should_continue(&page.jobs);
+    while let Some(page) = pages.next().await? {
+        let is_enough = !should_continue(&page.jobs);
         jobs.extend(page.jobs);
         has_hidden_repeats |= page.has_hidden_repeats;
-        if is_last {
+        if is_enough {
             break;
         }
-        request.page_token = page.next_page_token;
     }
 
     if has_hidden_repeats {
@@ -199,15 +199,13 @@ async fn find_by_numbers(client: &Client, scope: Scope<'_>, mut numbers: BTreeSe
 /// Searches the job list for these numbers. Stops early once each has matched the end of an id.
 async fn search_by_numbers(client: &Client, scope: Scope<'_>, numbers: &BTreeSet<u64>) -> Result<Vec<Job>, Failure> {
     let mut unmatched = numbers.clone();
-    let mut remove_matched = |page: &[Job]| {
+    let remove_matched = |page: &[Job]| {
         for number in page.iter().filter_map(own_number) {
             unmatched.remove(&number);
         }
         !unmatched.is_empty()
     };
-    let mut jobs = list(client, scope, &mut remove_matched).await?;
-    // `list` does not pass its last page to the callback.
-    remove_matched(&jobs);
+    let mut jobs = list(client, scope, remove_matched).await?;
 
     // Keep a job if its id ends in a wanted number. A number that no id ends in may be a computed number. So also keep
     // a job if such a number lies in `first..=first + span`, the computed numbers of the job and its tasks.
@@ -232,28 +230,20 @@ async fn look_up(client: &Client, number: u64, scope: Scope<'_>) -> Result<Optio
 
 /// The tasks of an array or the members of a gang.
 async fn tasks(client: &Client, job: &Job, scope: Scope<'_>) -> Result<Vec<Task>, Failure> {
-    let mut tasks = Vec::new();
     if job.array.is_none() {
-        return Ok(tasks);
+        return Ok(Vec::new());
     }
 
     // List the tasks of all states (an empty `states`) for a gang, and for an array whose spec is private. The Slurm
     // numbers of tasks are computed from the array's last task, and without the spec only the full list reveals it.
     let states = if is_gang(job) || job.redacted { Vec::new() } else { states(scope) };
     let array = Some(JobSelector { text: job.id.clone() });
-    let mut request = ListTasksRequest { array, states, limit: TASK_PAGE_SIZE, page_token: String::new(), brief: true };
+    let request = ListTasksRequest { array, states, limit: TASK_PAGE_SIZE, page_token: String::new(), brief: true };
 
-    loop {
-        let page = match client.read(&request).await {
-            // The job was removed after it was listed.
-            Err(failure) if failure.code == UNKNOWN_JOB => return Ok(Vec::new()),
-            page => page?,
-        };
-        tasks.extend(page.tasks);
-        if page.next_page_token.is_empty() {
-            return Ok(tasks);
-        }
-        request.page_token = page.next_page_token;
+    match Pages::new(client, request).all().await {
+        // The job was removed after it was listed.
+        Err(failure) if failure.code == UNKNOWN_JOB => Ok(Vec::new()),
+        tasks => tasks,
     }
 }
 
