@@ -150,7 +150,7 @@ fn leave_a_stray(docker: &DockerCluster, round: usize) {
     let worker = format!("hodei.worker.id=01890000-0000-7000-8000-{round:012}");
     let labels = ["--label", "hodei.worker=true", "--label", "hodei.provider=docker", "--label", &cluster];
     docker.engine.docker(&[&["create", "--label", &worker], labels.as_slice(), &[BUSYBOX, "true"]].concat());
-    docker.offer(if round.is_multiple_of(2) { &["--set", "network=bridge"] } else { &[] });
+    docker.offer(if round.is_multiple_of(2) { &["--set", "network=bridge"] } else { &["--unset", "network"] });
 }
 
 #[tokio::test]

@@ -33,7 +33,7 @@ fn exit_code(docker: &DockerCluster, job: &str) -> Option<i32> {
 async fn a_job_reaches_its_own_services_and_their_output_outlives_them() {
     let docker = DockerCluster::start().await;
     docker.offer(&["--set", "mounts=cache:/cache"]);
-    docker.ok(&["pool", "set", "builders", "--provider", "docker", "--jobs-per-worker", "0", "--slots", "2"]);
+    docker.ok(&["pool", "set", "builders", "--idle", "60s", "--jobs-per-worker", "0", "--slots", "2"]);
     let services = [web_server("db", 80), web_server("queue", 8080)];
     let services = [services[0].as_str(), services[1].as_str()];
 
@@ -59,7 +59,7 @@ async fn a_job_reaches_its_own_services_and_their_output_outlives_them() {
 #[ignore = "needs root"]
 async fn a_broken_service_fails_its_job_with_its_output_and_delays_no_other() {
     let docker = DockerCluster::start().await;
-    docker.ok(&["pool", "set", "builders", "--provider", "docker", "--pull", "never"]);
+    docker.ok(&["pool", "set", "builders", "--idle", "60s", "--pull", "never"]);
     let exits = submit(&docker, &[&service("db", 80, "echo first; echo no password >&2; exit 3")], "true");
     let cannot_start = submit(&docker, &[&format!("db={BUSYBOX},port=80,command=nothing")], "true");
     let has_no_image = submit(&docker, &["db=nothing:here,port=80"], "true");
@@ -89,7 +89,7 @@ async fn a_failed_job_names_its_dead_service_whose_output_has_no_secret() {
     let file = docker.dir().join("token");
     std::fs::write(&file, "s3cr3t-value").unwrap();
     docker.ok(&["secret", "put", "token", "--file", file.to_str().unwrap()]);
-    docker.ok(&["pool", "set", "builders", "--provider", "docker", "--allow-image", BUSYBOX]);
+    docker.ok(&["pool", "set", "builders", "--idle", "60s", "--allow-image", BUSYBOX]);
 
     // The service exits once it has logged a request for the token.
     let script = "busybox httpd -f -vv 2> log & until busybox grep url: log; do sleep 0.05; done; kill $!; exit 7";
@@ -119,7 +119,7 @@ async fn a_failed_job_names_its_dead_service_whose_output_has_no_secret() {
 #[ignore = "needs root"]
 async fn a_failed_pipeline_names_the_dead_service() {
     let docker = DockerCluster::start().await;
-    docker.ok(&["pool", "set", "builders", "--provider", "docker"]);
+    docker.ok(&["pool", "set", "builders", "--idle", "60s"]);
     let web = web_server("web", 80);
     let run = "until [ -e /gate ]; do sleep 0.05; done; exit 1";
     let file = docker.dir().join("p.json");
@@ -142,7 +142,7 @@ async fn a_failed_pipeline_names_the_dead_service() {
 #[ignore = "needs root"]
 async fn a_port_that_stays_closed_is_named_and_fails_the_job() {
     let docker = DockerCluster::start().await;
-    docker.ok(&["pool", "set", "builders", "--provider", "docker", "--start-within", "15s"]);
+    docker.ok(&["pool", "set", "builders", "--idle", "60s", "--start-within", "15s"]);
     let job = submit(&docker, &[&service("db", 81, "echo listening on 80; exec busybox httpd -f -p 80")], "true");
 
     let waiting = "waiting for the service db on port 81: listening on 80";

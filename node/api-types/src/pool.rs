@@ -222,6 +222,12 @@ impl From<&v1::Pool> for Pool {
     }
 }
 
+/// The defaults of a pool's `slots` and `jobs_per_worker`.
+pub fn default_packing(has_fixed_size: bool, cpu_millis: u64) -> (u32, u32) {
+    let cores = u32::try_from(cpu_millis / 1_000).unwrap_or(u32::MAX).clamp(1, provider::Pool::MAX_SLOTS);
+    if has_fixed_size { (cores, 0) } else { (1, 1) }
+}
+
 /// The command for a new or changed pool, with defaults filled in.
 pub fn put_command(pool: v1::Pool) -> PutPool {
     let pull = match pool.pull() {
@@ -231,8 +237,7 @@ pub fn put_command(pool: v1::Pool) -> PutPool {
     };
 
     let v1::Capacity { slots, cpu_millis, memory_mb, storage_mb, gpu } = pool.size.unwrap_or_default();
-    let cores = u32::try_from(cpu_millis / 1_000).unwrap_or(u32::MAX).clamp(1, provider::Pool::MAX_SLOTS);
-    let (default_slots, default_jobs) = if pool.fixed_size { (cores, 0) } else { (1, 1) };
+    let (default_slots, default_jobs) = default_packing(pool.fixed_size, cpu_millis);
 
     PutPool {
         extensions: extension_fields(&pool),

@@ -46,7 +46,7 @@ pub async fn run(samples: usize) -> Images {
         }
     }
     let kept = ["--image", BUSYBOX, "--warm", "1", "--jobs-per-worker", "0"];
-    docker.ok(&[&["pool", "set", "builders", "--provider", "docker"], kept.as_slice()].concat());
+    docker.ok(&[&["pool", "set", "builders", "--idle", "60s"], kept.as_slice()].concat());
     docker.agent(&["--label", "made=no"]);
     for sample in 0..samples + WARM_UP {
         let (warm, plain) =

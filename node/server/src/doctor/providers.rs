@@ -13,12 +13,10 @@ pub fn orphaned_providers(state: &State) -> Vec<Finding> {
     let orphaned = state.providers().filter_map(|provider| {
         let node = provider.node.filter(|node| !state.is_member(state.data_holder(*node)))?;
         let name = &provider.name;
-        let kind = &provider.kind;
         let message = format!(
-            "provider {name} creates no workers, because its node {node} is removed: add it again with its settings and another --node, \
-             or remove it"
+            "provider {name} creates no workers, because its node {node} is removed: give it another --node, or remove it"
         );
-        let command = format!("hodei-node provider add {name} --kind {kind} --node NODE");
+        let command = format!("hodei-node provider add {name} --node NODE");
         Some(finding("provider_node_removed", Warning, format!("provider/{name}"), message, &command))
     });
     orphaned.collect()

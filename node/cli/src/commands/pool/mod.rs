@@ -14,7 +14,7 @@ use crate::{Global, exit::CommandFuture};
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  hodei-node pool set builders --provider docker --max 5")]
 pub enum Command {
-    /// Create a pool or replace its settings
+    /// Create a pool or change its settings
     Set(Box<set::Args>),
     /// List pools
     List(list::Args),

@@ -1,6 +1,6 @@
 //! The option `--pull` of `pool set`.
 
-use hodei_proto::v1::{ListPoolsRequest, ListProvidersRequest, Pool, PullPolicy, StatusRequest};
+use hodei_proto::v1::{ListProvidersRequest, Pool, PullPolicy, StatusRequest};
 use hodei_state::provider::IMAGES_LEVEL;
 
 use crate::{client::Client, commands::feature_level, exit::Failure, output};
@@ -20,17 +20,12 @@ pub enum Pull {
 
 impl Pull {
     /// The policy that was `given`, else that of the existing pool, else the default for the cluster's feature level.
-    pub async fn choose(client: &Client, pool: &str, given: Option<Self>) -> Result<Self, Failure> {
+    pub async fn choose(client: &Client, existing: Option<&Pool>, given: Option<Self>) -> Result<Self, Failure> {
         if given == Some(Self::Auto) {
             feature_level::require(client, IMAGES_LEVEL, "--pull auto").await?;
         }
-        if let Some(given) = given {
-            return Ok(given);
-        }
-
-        let pools = client.read(&ListPoolsRequest {}).await?.pools;
-        if let Some(existing) = pools.iter().find(|existing| existing.name == pool) {
-            return Ok(Self::of(existing));
+        if let Some(chosen) = given.or(existing.map(Self::of)) {
+            return Ok(chosen);
         }
 
         let level = client.read(&StatusRequest {}).await?.feature_level;

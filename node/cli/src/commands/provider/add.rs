@@ -4,9 +4,13 @@ use std::env;
 
 use hodei_client::net::local::{addresses_of, is_local};
 use hodei_proto::v1::{
-    MembersRequest, PutRestrictedSecretRequest, PutSecretRequest, RegisterProviderRequest, StatusRequest,
+    ListProvidersRequest, MembersRequest, Provider, PutRestrictedSecretRequest, PutSecretRequest,
+    RegisterProviderRequest, StatusRequest,
 };
-use hodei_providers::docker::{self, DiscoveredEngine};
+use hodei_providers::{
+    Kind, Settings,
+    docker::{self, DiscoveredEngine},
+};
 use hodei_state::access::ACCESS_LEVEL;
 use uuid::Uuid;
 
@@ -19,20 +23,23 @@ use crate::{
     output,
 };
 
-/// Add a provider or change its settings.
+/// Add a provider or change its settings. Omitted settings keep their values.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node provider add docker --kind docker\n\nWithout a setting `host`, this is the Docker engine that DOCKER_HOST or the Docker context names, or else the one on the node's machine."
+    after_help = "Example:\n  hodei-node provider add docker --kind docker\n  hodei-node provider add docker --unset mounts\n\nWithout a setting `host`, a new provider uses the Docker engine that DOCKER_HOST or the Docker context names, or else the one on the node's machine."
 )]
 pub struct Args {
     /// The provider's name
     name: String,
-    /// Kind of provider: docker, kubernetes, process, firecracker or custom
+    /// Kind of provider: docker, kubernetes, process, firecracker or custom; required for a new provider
     #[arg(long)]
-    kind: String,
+    kind: Option<String>,
     /// A setting of the provider, for example host=unix:///var/run/docker.sock; may be repeated
     #[arg(long = "set", value_name = "K=V")]
     settings: Vec<Pair>,
+    /// Remove this setting; may be repeated
+    #[arg(long, value_name = "KEY")]
+    unset: Vec<String>,
     /// The node on whose machine the engine runs [default: the node that handles this command]
     #[arg(long, value_name = "NODE")]
     node: Option<u64>,
@@ -41,13 +48,12 @@ pub struct Args {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
-        let mut message = RegisterProviderRequest {
-            name: self.name.clone(),
-            kind: self.kind,
-            settings: Pair::map(self.settings),
-            node_id: self.node.unwrap_or(0),
-        };
-        if message.kind == "docker" && !message.settings.contains_key("host") {
+        let providers = client.read(&ListProvidersRequest {}).await?.providers;
+        let existing = providers.into_iter().find(|provider| provider.name == self.name);
+        let is_new = existing.is_none();
+
+        let mut message = self.request(existing)?;
+        if is_new && message.kind == "docker" && !message.settings.contains_key("host") {
             choose_engine(&client, &mut message).await?;
         }
         let response = client.write(&message).await?;
@@ -64,6 +70,31 @@ impl Args {
             return output::print_done(global.output, &self.name, "is added");
         }
         output::print_done(global.output, &self.name, "is ready to create workers for pools")
+    }
+
+    /// The provider with the changes that the flags name.
+    fn request(&self, existing: Option<Provider>) -> Result<RegisterProviderRequest, Failure> {
+        let name = self.name.clone();
+        let Some(kind) = self.kind.clone().or_else(|| Some(existing.as_ref()?.kind.clone())) else {
+            return Err(
+                Failure::bad_input(format!("no provider {name}; a new provider needs --kind")).with_field("--kind")
+            );
+        };
+
+        // The node refuses another kind, and would first complain about the old kind's settings.
+        let Provider { mut settings, node_id, .. } = existing.filter(|old| old.kind == kind).unwrap_or_default();
+        let known_kind = Kind::named(&kind);
+        if let Some(unknown) = known_kind.and_then(|known| known.unknown_setting(self.unset.iter())) {
+            return Err(Failure::bad_input(format!("--unset: {kind} has no setting {unknown}")).with_field("--unset"));
+        }
+        settings.retain(|key, _| !self.unset.contains(key));
+        settings.extend(Pair::map(self.settings.clone()));
+
+        // An engine that every node can reach belongs to no node.
+        let plain = Settings { plain: settings.clone(), ..Settings::default() };
+        let is_local = known_kind.is_some_and(|known| (known.is_local)(&plain));
+        let node_id = self.node.unwrap_or(if is_local { node_id } else { 0 });
+        Ok(RegisterProviderRequest { name, kind, settings, node_id })
     }
 }
 
@@ -120,4 +151,35 @@ async fn suits_node(client: &Client, engine: &DiscoveredEngine, node: u64) -> Re
     let candidates = members.nodes.into_iter().filter(|member| node == 0 || member.id == node);
     let addresses = addresses_of(&candidates.map(|member| member.address).collect::<Vec<_>>()).await;
     Ok(!addresses.is_empty() && addresses.into_iter().all(is_local))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    #[derive(clap::Parser)]
+    struct Line {
+        #[command(flatten)]
+        args: Args,
+    }
+
+    /// Changes a provider of node 2, and returns its settings and its node.
+    fn changed(flags: &str) -> Result<(String, u64), Failure> {
+        let settings =
+            [("mounts", "cache:/cache"), ("unconfined", "true")].map(|(key, value)| (key.into(), value.into()));
+        let old = Provider { kind: "docker".into(), settings: settings.into(), node_id: 2, ..Provider::default() };
+
+        let request = Line::parse_from(["add", "d"].into_iter().chain(flags.split(' '))).args.request(Some(old))?;
+        Ok((request.settings.into_keys().collect::<Vec<_>>().join(" "), request.node_id))
+    }
+
+    #[test]
+    fn only_the_named_settings_change() {
+        assert_eq!(changed("--kind docker --set network=n"), Ok(("mounts network unconfined".into(), 2)));
+        assert_eq!(changed("--unset unconfined --node 3"), Ok(("mounts".into(), 3)));
+        assert_eq!(changed("--set host=tcp://big.example:2376"), Ok(("host mounts unconfined".into(), 0)));
+        assert_eq!(changed("--unset mount").unwrap_err().message, "--unset: docker has no setting mount");
+    }
 }
