@@ -148,7 +148,7 @@ async fn a_missing_gpu_is_not_offered_and_doctor_warns_until_it_is_drained() {
 }
 
 #[tokio::test]
-async fn a_repair_keeps_the_plan_and_any_other_drain_says_that_it_ends_it() {
+async fn a_drain_keeps_the_plan_unless_it_says_otherwise() {
     let mut cluster = Cluster::one().await;
     let worker = start_worker(&mut cluster, &[]).await;
     let cli = cluster.cli();
@@ -157,7 +157,7 @@ async fn a_repair_keeps_the_plan_and_any_other_drain_says_that_it_ends_it() {
     let get = ["worker", "get", &worker];
     let planned_at = cli.json(&plan).await["drains_at"].clone();
 
-    let said = notes(&cluster, &["worker", "drain", &worker, "--keep-plan", "--reason", "fan"]).await;
+    let said = notes(&cluster, &["worker", "drain", &worker, "--reason", "fan"]).await;
     assert!(said.contains("(power cut) stays"), "{said}");
     let row = cli.json(&get).await;
     assert_eq!([&row["state"], &row["drain_reason"], &row["plan_reason"]], ["Draining", "fan", "power cut"]);
@@ -176,8 +176,8 @@ async fn a_repair_keeps_the_plan_and_any_other_drain_says_that_it_ends_it() {
     cluster.wait_state(&long, "Succeeded").await;
 
     assert_eq!(notes(&cluster, &plan).await, "");
-    let said = notes(&cluster, &["worker", "drain", &worker]).await;
-    assert!(said.contains("replaces the drain planned for") && said.contains("--keep-plan"), "{said}");
+    let said = notes(&cluster, &["worker", "drain", &worker, "--no-plan"]).await;
+    assert!(said.contains("replaces the drain planned for"), "{said}");
     assert!(cli.json(&get).await["drains_at"].is_null());
 }
 

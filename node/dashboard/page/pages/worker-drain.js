@@ -43,12 +43,12 @@ export function drainButtons(worker, reload) {
     askingButton(
       "Drain for a repair",
       `Drain ${name} for a repair? ${DRAIN_EFFECT} The ${plan} stays.`,
-      drain("The worker is being drained. The planned drain stays", { keep_plan: true }),
+      drain("The worker is being drained. The planned drain stays"),
     ),
     askingButton(
       "Drain",
       `Drain ${name} now? ${DRAIN_EFFECT} This replaces the ${plan}.`,
-      drain("The worker is being drained. This replaces the planned drain"),
+      drain("The worker is being drained. This replaces the planned drain", { no_plan: true }),
     ),
   ];
 }

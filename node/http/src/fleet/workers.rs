@@ -111,9 +111,15 @@ pub struct Drain {
     at: Option<jobfile::Instant>,
     /// Why the worker is drained, in at most 128 bytes.
     reason: Option<String>,
-    /// For a repair: a planned drain stays, and the next undrain ends only this drain.
+    /// The default: a planned drain stays, and the next undrain ends only this drain.
     #[serde(default)]
     keep_plan: bool,
+    /// Whether this drain replaces a planned one.
+    #[serde(default)]
+    no_plan: bool,
+    /// Whether the deadline of an earlier drain is removed.
+    #[serde(default)]
+    let_finish: bool,
 }
 
 /// How to drain a GPU.
@@ -326,7 +332,7 @@ pub async fn drain(
     State(api): State<Api>,
     call: Call,
     Path(id): Path<String>,
-    Body(Drain { deadline, requeue, at, reason, keep_plan }): Body<Drain>,
+    Body(Drain { deadline, requeue, at, reason, keep_plan, no_plan, let_finish }): Body<Drain>,
 ) -> Result<Json<Worker>, HttpError> {
     if deadline.is_some_and(|deadline| deadline.0 == 0) {
         return Err(HttpError::invalid("deadline", "more than zero"));
@@ -334,11 +340,12 @@ pub async fn drain(
     let deadline_ms = deadline.map_or(0, |deadline| deadline.0);
     let request_id = Uuid::now_v7().to_string();
     let at_ms = at.map(|at| at.0);
-    let drain = DrainWorker { request_id, deadline_ms, requeue, at_ms, reason: reason.unwrap_or_default(), keep_plan };
+    let reason = reason.unwrap_or_default();
+    let drain = DrainWorker { request_id, deadline_ms, requeue, at_ms, reason, keep_plan, no_plan, let_finish };
     update(&api, call, &id, Wish::Drain(drain)).await
 }
 
-/// End a worker's drain, so that it gets jobs again. Also cancels a planned drain, unless the drain has `keep_plan`.
+/// End a worker's drain, so that it gets jobs again. Also cancels a planned drain, unless the worker was drained after it was planned.
 #[utoipa::path(post, path = "/workers/{id}/undrain", tag = "workers", params(("id" = String, Path)), responses((status = 200, body = Worker)))]
 pub async fn undrain(State(api): State<Api>, call: Call, Path(id): Path<String>) -> Result<Json<Worker>, HttpError> {
     update(&api, call, &id, Wish::Undrain(UndrainWorker {})).await

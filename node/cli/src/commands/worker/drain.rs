@@ -35,7 +35,6 @@ const MAX_NAMED_JOBS: usize = 5;
     after_help = "Ctrl-C stops waiting; the drain continues.\n\nExample:\n  hodei-node worker drain build-7 --deadline 10m\n  \
     hodei-node worker drain gpu7 gpu8 --at 2027-02-01T08:00:00+01:00 --reason 'new driver'\n  \
     hodei-node worker drain --label rack=3 --at 1d\n  \
-    hodei-node worker drain gpu7 --keep-plan --reason fan\n  \
     hodei-node worker drain gpu7 --gpu 2 --reason 'ECC errors'"
 )]
 pub struct Args {
@@ -44,15 +43,18 @@ pub struct Args {
     /// Drain only this GPU, and do not wait: its index, its PCI address or the beginning of its UUID. Its job finishes;
     /// may be repeated
     #[arg(long, value_name = "GPU", value_delimiter = ',', value_parser = gpus::parse_name)]
-    #[arg(conflicts_with_all = ["at", "keep_plan", "deadline", "requeue"])]
+    #[arg(conflicts_with_all = ["at", "keep_plan", "no_plan", "deadline", "requeue"])]
     gpu: Vec<String>,
     /// Plan a drain with --requeue for this time, or after this delay, and do not wait. Until then, only jobs whose
     /// timeout ends in time, or that have none, start there
     #[arg(long, value_name = "TIME", value_parser = time_or_delay, conflicts_with_all = ["let_finish", "deadline"])]
     at: Option<Timestamp>,
-    /// Drain for a repair: a planned drain stays, and the next `worker undrain` ends only the repair
-    #[arg(long, conflicts_with = "at")]
+    /// Keep a planned drain, also on nodes before 0.9.0
+    #[arg(long, conflicts_with = "at", hide = true)]
     keep_plan: bool,
+    /// Replace a planned drain. By default it stays, and the next `worker undrain` ends only this drain
+    #[arg(long, conflicts_with_all = ["at", "keep_plan"])]
+    no_plan: bool,
     /// Why the workers or GPUs are drained; `worker get` shows it
     #[arg(long, value_name = "TEXT", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     reason: Option<String>,
@@ -62,7 +64,7 @@ pub struct Args {
     /// Stop and requeue running jobs now; this does not count as a retry
     #[arg(long, conflicts_with_all = ["let_finish", "deadline"])]
     requeue: bool,
-    /// Let running jobs finish, or run until the deadline (the default)
+    /// Let running jobs finish, even if an earlier drain has set a deadline
     #[arg(long)]
     let_finish: bool,
     /// Do not wait
@@ -112,6 +114,8 @@ impl Args {
             at_ms: self.at.map(|at| at.0),
             reason,
             keep_plan: self.keep_plan,
+            no_plan: self.no_plan,
+            let_finish: self.let_finish,
         })
     }
 }

@@ -13,11 +13,11 @@ pub fn change_text(wish: &Wish, before: &Worker, after: &Worker) -> Option<Strin
         (Wish::Drain(drain), Some(plan)) if drain.at_ms.is_some() && !is_plan_kept => {
             format!("{worker}: this plan replaces {plan}")
         }
-        (Wish::Drain(drain), Some(plan)) if drain.keep_plan && is_plan_kept => {
+        (Wish::Drain(drain), Some(plan)) if drain.at_ms.is_none() && is_plan_kept => {
             format!("{worker}: {plan} stays; `worker undrain` ends only this repair")
         }
-        (Wish::Drain(drain), Some(plan)) if !drain.keep_plan && !is_plan_kept => {
-            format!("{worker}: this drain replaces {plan}; for a repair, --keep-plan keeps a plan")
+        (Wish::Drain(_), Some(plan)) if !is_plan_kept => {
+            format!("{worker}: this drain replaces {plan}")
         }
         (Wish::Undrain(_), Some(plan)) if is_plan_kept => {
             format!("{worker}: the repair has ended, and {plan} stays; another `worker undrain` cancels it")
@@ -74,18 +74,18 @@ mod tests {
 
     #[test]
     fn the_end_of_a_plan_is_reported() {
-        let drain = Wish::Drain(DrainWorker::default());
+        let drain = Wish::Drain(DrainWorker { no_plan: true, ..DrainWorker::default() });
         let postpone = Wish::Drain(DrainWorker { at_ms: Some(PLANNED_AT_MS + 1), ..DrainWorker::default() });
         let postponed = Worker { drains_at_ms: PLANNED_AT_MS + 1, ..planned() };
 
-        assert!(note(&drain, &planned(), &drained()).starts_with("gpu7 (5399412b): this drain replaces PLAN;"));
+        assert_eq!(note(&drain, &planned(), &drained()), "gpu7 (5399412b): this drain replaces PLAN");
         assert_eq!(note(&postpone, &planned(), &postponed), "gpu7 (5399412b): this plan replaces PLAN");
         assert_eq!(note(&UNDRAIN, &planned(), &ready()), "gpu7 (5399412b): cancelled PLAN");
     }
 
     #[test]
     fn a_repair_says_that_the_plan_stays() {
-        let repair = Wish::Drain(DrainWorker { keep_plan: true, ..DrainWorker::default() });
+        let repair = Wish::Drain(DrainWorker::default());
 
         assert!(note(&repair, &planned(), &in_repair()).contains(": PLAN stays;"));
         assert!(note(&UNDRAIN, &in_repair(), &planned()).contains("the repair has ended, and PLAN stays;"));

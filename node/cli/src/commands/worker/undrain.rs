@@ -13,8 +13,8 @@ use crate::{
     output,
 };
 
-/// Resume assigning jobs to workers that were drained or set aside, and cancel their planned drains. After
-/// `drain --keep-plan`, end only that repair.
+/// Resume assigning jobs to workers that were drained or set aside, and cancel their planned drains. If a
+/// worker was drained after its drain was planned, end only that repair.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  hodei-node worker undrain build-7 build-8\n  hodei-node worker undrain gpu7 --gpu 2"

@@ -4,13 +4,15 @@ use async_recursion::async_recursion as boxed;
 use futures::{Stream, StreamExt as _, future::join_all};
 use hodei_api_types::convert::from_proto;
 use hodei_proto::v1::{
-    NodeMessage, RegisterRequest, RegisterResponse, TerminalInput, TerminalOutput, UnregisterWorkerRequest,
-    UnregisterWorkerResponse, UpdateWorkerStatusRequest, UpdateWorkerStatusResponse, WorkerMessage,
+    DrainWorker, NodeMessage, RegisterRequest, RegisterResponse, TerminalInput, TerminalOutput,
+    UnregisterWorkerRequest, UnregisterWorkerResponse, UpdateWorkerStatusRequest, UpdateWorkerStatusResponse,
+    WorkerMessage, update_worker_status_request::Wish,
 };
 use hodei_state::{
     State,
     command::Command,
-    ids::{Caller, WorkerId},
+    ids::{Caller, SessionId, WorkerId},
+    maintenance::REPAIR_LEVEL,
     registry::SessionRef,
 };
 use tokio::time::{Instant, sleep};
@@ -23,6 +25,7 @@ use crate::{
     },
     error,
     gateway::session::Gateway,
+    metrics::unix_ms,
 };
 
 /// Serves agents, and drains and removes workers.
@@ -93,8 +96,16 @@ impl Workers {
     pub async fn update_worker_status(
         &self,
         call: Call,
-        request: UpdateWorkerStatusRequest,
+        mut request: UpdateWorkerStatusRequest,
     ) -> Result<UpdateWorkerStatusResponse, Status> {
+        if let Some(Wish::Drain(drain)) = &mut request.wish
+            && drain.at_ms.is_none()
+            && !matches!(call.caller, Caller::Agent(_))
+        {
+            let worker = from_proto::id(&request.worker_id, "worker_id")?;
+            keep_earlier_drains(&call.view(&self.gateway.handle, false).await?.state, worker, drain);
+        }
+
         let (worker, command) = from_proto::worker_status(request, call.caller)?;
         let (_, position) = call.commit(&self.gateway.handle, command).await?;
         Ok(UpdateWorkerStatusResponse { worker_id: worker.to_string(), position: Some(position) })
@@ -143,6 +154,25 @@ impl Workers {
             }
             sleep(SETTLE_POLL_INTERVAL).await;
         }
+    }
+}
+
+/// Adds the plan and the deadline that the worker has to a request that does not name them. The core would replace both.
+fn keep_earlier_drains(state: &State, worker: WorkerId, request: &mut DrainWorker) {
+    request.keep_plan |= !request.no_plan && state.feature_level() >= REPAIR_LEVEL;
+
+    let names_deadline = request.deadline_ms > 0 || request.requeue || request.let_finish;
+    let worker = state.worker(worker).filter(|worker| !names_deadline && !worker.is_shutting_down());
+    let Some(earlier) = worker.and_then(|worker| worker.drain) else { return };
+
+    request.requeue = earlier.requeue;
+    if let Some(deadline) = earlier.deadline.filter(|_| !earlier.requeue) {
+        let due_ms = state.usage_clock().map_or(deadline.0, |clock| clock.wall_time(deadline).0);
+        request.deadline_ms = due_ms.saturating_sub(unix_ms().unsigned_abs()).max(1);
+    }
+    // A request that names nothing new is a repeat of the earlier one.
+    if request.reason.is_empty() && !request.no_plan {
+        request.request_id = SessionId(earlier.nonce).to_string();
     }
 }
 
