@@ -160,7 +160,7 @@ impl NotIgnored<'_> {
         }
 
         let hodei = Rules::read(path.join(HODEIIGNORE), &path, inner.hodei)?;
-        Ok(Self { hodei, path, ..inner })
+        Ok(Self { path, hodei, ..inner })
     }
 }
 
