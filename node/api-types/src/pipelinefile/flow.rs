@@ -35,6 +35,7 @@ pub(super) struct DeclaredJob {
     /// The name of the job, without the values of its matrix.
     pub name: String,
     pub when: RunWhen,
+    pub is_held: bool,
     /// The job's explicit dependencies, without those that its inputs imply.
     pub depends_on: Vec<u32>,
 }
@@ -119,25 +120,32 @@ fn continue_handlers(jobs: &mut [PlannedJob], step: usize, mut handlers: Vec<u32
         ));
     }
 
-    require_any_handler(&mut jobs[step], handlers);
+    jobs[step].require_first(vec![Condition::Any(handlers.into_iter().map(has_run).collect())]);
 }
 
-/// Adds to `step` the condition that at least one of `handlers` has run. This condition comes before the step's own
-/// conditions, because those may read values that a skipped handler has not written.
-fn require_any_handler(step: &mut PlannedJob, handlers: Vec<u32>) {
-    let has_run = |job| Condition::Value {
-        job: Some(job),
-        key: HAS_RUN.to_owned(),
-        default: Some(String::new()),
-        test: Predicate::Equal("true".to_owned()),
-    };
-    let mut all = vec![Condition::Any(handlers.into_iter().map(has_run).collect())];
-    for Comparison { job, key, default, is_equal, operand } in std::mem::take(&mut step.comparisons) {
-        let test = if is_equal { Predicate::Equal(operand) } else { Predicate::NotEqual(operand) };
-        all.push(Condition::Value { job: Some(job), key, default, test });
+/// The condition that the job at this position was not skipped.
+pub(super) fn has_run(job: u32) -> Condition<u32> {
+    let test = Predicate::Equal("true".to_owned());
+    Condition::Value { job: Some(job), key: HAS_RUN.to_owned(), default: Some(String::new()), test }
+}
+
+impl PlannedJob {
+    /// All of the job's conditions, in the order of their evaluation.
+    pub(super) fn conditions(&self) -> impl Iterator<Item = Condition<u32>> {
+        let comparisons =
+            self.comparisons.iter().cloned().map(|Comparison { job, key, default, is_equal, operand }| {
+                let test = if is_equal { Predicate::Equal(operand) } else { Predicate::NotEqual(operand) };
+                Condition::Value { job: Some(job), key, default, test }
+            });
+        comparisons.chain(self.condition.clone())
     }
-    all.extend(step.condition.take());
-    step.condition = Some(Condition::All(all));
+
+    /// Adds conditions in front of the job's own, which may read values that a skipped job has not written.
+    pub(super) fn require_first(&mut self, mut conditions: Vec<Condition<u32>>) {
+        conditions.extend(self.conditions());
+        self.comparisons = Vec::new();
+        self.condition = Some(Condition::All(conditions));
+    }
 }
 
 struct Flow<'a> {
@@ -216,7 +224,7 @@ impl<'a> Flow<'a> {
 
     /// Reports dependencies on handlers that probably do not do what the author intends.
     fn check(&self, at: usize, diagnostics: &Diagnostics) -> Result<(), JobFileError> {
-        let DeclaredJob { name, when, depends_on } = &self.declared[at];
+        let DeclaredJob { name, when, depends_on, .. } = &self.declared[at];
 
         // Warn if the job continues several failure handlers, of which only some are disabled.
         let is_disabled = |handler: &u32| self.jobs[*handler as usize].when == RunWhen::Never;

@@ -153,8 +153,7 @@ impl<'a> Job<'a> {
         let (when, conditions) = self.condition(&keys, scope, names, &mut compared_jobs)?;
         let is_disabled = conditions.is_none();
         let (comparisons, condition) = condition::to_stored_form(conditions.unwrap_or_default());
-        let declared =
-            DeclaredJob { name: self.name.to_owned(), when, depends_on: dependencies.iter().copied().collect() };
+        let depends_on = dependencies.iter().copied().collect();
 
         // Build the spec from the other fields.
         let mut resolver = ReferenceResolver { scope, names, used: BTreeMap::new() };
@@ -215,6 +214,7 @@ impl<'a> Job<'a> {
         if is_disabled {
             job.disable();
         }
+        let declared = DeclaredJob { name: self.name.to_owned(), when, is_held, depends_on };
         Ok(Expanded { job, declared, used })
     }
 

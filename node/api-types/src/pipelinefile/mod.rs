@@ -38,6 +38,7 @@ use self::{
 };
 use crate::jobfile::{Dialect, JobFileError, Notify, hidden, read, suggest, unique::Tree};
 
+mod approval;
 mod budget;
 mod condition;
 mod defaults;
@@ -406,6 +407,7 @@ fn expand_jobs(jobs: &[Job<'_>], params: &Params, purpose: Purpose) -> Result<Ve
 
     if purpose != Purpose::Graph {
         flow::translate(&mut planned_jobs, &declarations, &params.diagnostics)?;
+        approval::guard_descendants(&mut planned_jobs, &declarations)?;
     }
     Ok(planned_jobs)
 }

@@ -5,6 +5,11 @@
 
 use std::collections::BTreeSet;
 
+use hodei_state::{
+    job::{Job, Reason},
+    mark::Mark,
+};
+
 use super::{
     Plan, PlannedJob, RunWhen,
     file::field_error,
@@ -27,21 +32,30 @@ pub struct Repair<'a> {
 }
 
 impl Repair<'_> {
-    /// An approval covers the file and the uploads of its run. If the retry changes them, each approval before a job
-    /// that runs again is repeated. An approval is a job with `hold` that a user has marked.
-    pub(super) fn repeat_approvals(
+    /// Repeats the [approvals](super::approval) that do not cover the jobs after them that run again. `latest_run`
+    /// finds the job whose result the retry would keep.
+    ///
+    /// An approval that was skipped or rejected covers nothing. One that a user has marked as succeeded covers only
+    /// the file and the uploads of its run.
+    pub(super) fn repeat_approvals<'s>(
         &self,
         jobs: &[PlannedJob],
         verdicts: &mut [Verdict],
-        is_marked: impl Fn(usize) -> bool,
+        latest_run: impl Fn(usize) -> Option<&'s Job>,
     ) {
-        if self.previous_plan.is_none() && !self.has_new_uploads {
-            return;
-        }
+        let is_changed = self.previous_plan.is_some() || self.has_new_uploads;
+        let order = graph::order(jobs);
+        let runs_again = |at: usize| verdicts[at] != Verdict::Keep;
+        let precedes_rerun = with_descendant(jobs, &order, runs_again);
+        let guards_rerun = with_descendant(jobs, &order, |at| runs_again(at) && jobs[at].when == RunWhen::Success);
 
-        let precedes_rerun = with_descendant(jobs, &graph::order(jobs), |at| verdicts[at] != Verdict::Keep);
-        for (at, job) in jobs.iter().enumerate() {
-            if job.is_held && precedes_rerun[at] && is_marked(at) {
+        for at in (0..jobs.len()).filter(|at| jobs[*at].is_held && precedes_rerun[*at]) {
+            let is_repeated = match latest_run(at).and_then(|job| job.reason.as_deref()) {
+                Some(Reason::Marked { mark, .. }) => is_changed || *mark == Mark::Failed,
+                Some(Reason::Skipped { .. }) => guards_rerun[at] && verdicts[at] == Verdict::Keep,
+                _ => false,
+            };
+            if is_repeated {
                 verdicts[at] = Verdict::Repeat;
             }
         }

@@ -167,8 +167,7 @@ impl Run {
             };
         }
 
-        let is_marked = |at: usize| latest_run(state, of, &plan.jobs[at].name).and_then(Job::mark).is_some();
-        repair.repeat_approvals(&plan.jobs, &mut verdicts, is_marked);
+        repair.repeat_approvals(&plan.jobs, &mut verdicts, |at| latest_run(state, of, &plan.jobs[at].name));
 
         let uses_values = uses_values(&plan);
         if uses_values && repair.previous_plan.is_some() {

@@ -81,6 +81,11 @@ impl PlannedJob {
         planned_job_id(PipelineId(1 << 120), &self.name)
     }
 
+    pub(super) fn check_condition(&self) -> Result<(), FieldError> {
+        let id = self.sample_id();
+        Ok(self.condition.iter().try_for_each(|condition| condition.map_jobs(&|_, _| Ok(id)).check())?)
+    }
+
     pub(super) fn check_dependencies(&self) -> Result<(), FieldError> {
         let id = self.sample_id();
         if self.dependencies.len() > MAX_DEPENDENCIES {

@@ -44,6 +44,21 @@ async fn a_pipeline_s_jobs_are_held_until_they_are_executed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_that_was_cancelled_on_hold_is_retried_on_hold_unless_the_request_starts_it() {
+    let node = Node::start().await;
+    let (_, job) = node.post("/jobs", "", &json!({"command": "make", "hold": true})).await;
+    let post = async |verb: &str| {
+        node.post(&format!("/api/v1/jobs/{}/{verb}", job["id"].as_str().unwrap()), "", &json!({})).await.1
+    };
+    post("cancel").await;
+
+    assert_eq!(post("retry").await["status"], "HELD");
+    post("execute").await;
+    assert_eq!(node.jobs("status=PENDING").await.len(), 1);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_held_job_is_assigned_with_further_requirements() {
     let node = Node::start().await;
     let (_, job) = node.post("/jobs", "", &json!({"command": "make", "hold": true})).await;

@@ -13,8 +13,9 @@
 //! - everything ends without a further write from outside.
 //!
 //! [`effects`] checks what comes of the rules for a release, without the reference. [`interruptions`] cancels and
-//! replaces releases at every step.
+//! replaces releases at every step. [`approvals`] checks that nothing runs without its approval.
 
+mod approvals;
 mod cluster;
 mod effects;
 mod files;

@@ -379,6 +379,23 @@ fn a_retry_with_other_files_needs_a_new_approval() {
 }
 
 #[test]
+fn a_held_handler_guards_only_its_own_steps() {
+    let jobs = "a = {}
+        b = {}
+        alert = {depends_on = 'a', if = 'failure'}
+        approval = {depends_on = 'b', if = 'failure', hold = true}
+        restore.depends_on = ['alert', 'approval']
+        report.depends_on = '*'";
+    assert_eq!(Case::new(jobs).finish(&[]), "a b report");
+    assert_eq!(Case::new(jobs).finish(&["a"]), "a alert b");
+
+    let mut case = Case::new(jobs);
+    case.finish(&["b"]);
+    case.cluster.mark(case.job("approval"), Mark::Succeeded);
+    assert_eq!(case.finish(&[]), "a b restore");
+}
+
+#[test]
 fn a_held_job_that_is_not_due_ends_without_a_user() {
     let mut case = Case::new(
         "build = {}

@@ -6,9 +6,11 @@ use crate::{
     format::invalid::check,
     model::{
         events::{EndReason, Event},
+        ids::JobId,
         job::{Job, JobState, Reason, finish},
-        mark::Mark,
+        mark::{APPROVAL_LEVEL, Mark},
         outcome::{Outcome, Refusal},
+        pipeline::JobOptions,
     },
     state::State,
 };
@@ -21,6 +23,9 @@ impl State {
         check(command.reason.len() <= 256, "reason", "at most 256 bytes")?;
         let mut job = self.known_job(id)?.clone();
         self.check_markable(&job, command.mark)?;
+        if command.mark == Mark::Failed && self.hold(&job).is_some() && self.feature_level() >= APPROVAL_LEVEL {
+            self.forbid_failure(id);
+        }
 
         let reason = Reason::Marked { mark: command.mark, by: context.caller, reason: command.reason.clone() };
         let end = EndReason::from(&reason);
@@ -30,6 +35,14 @@ impl State {
         self.update_job(job);
         self.emit(&ended);
         Ok(Outcome::Marked { job: id })
+    }
+
+    /// Removes a job's `allow_failure`, so that its rejection stops its dependents.
+    fn forbid_failure(&mut self, id: JobId) {
+        let options = self.options_or_default(id);
+        let Some(mut dependencies) = options.dependency_state() else { return };
+        dependencies.allow_failure = false;
+        self.update_job_options(options.with(JobOptions::DEPENDENCY_STATE, &dependencies), None);
     }
 
     fn check_markable(&self, job: &Job, mark: Mark) -> Result<()> {

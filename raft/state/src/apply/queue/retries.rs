@@ -10,7 +10,7 @@ use crate::{
         ids::{Caller, JobId},
         job::{Job, JobState, Reason},
         limit::QueueOptions,
-        mark::MARK_LEVEL,
+        mark::{APPROVAL_LEVEL, MARK_LEVEL},
         outcome::{Outcome, Refusal},
         pipeline::JobOptions,
         schedule::TRACKING_LEVEL,
@@ -63,7 +63,7 @@ impl State {
     }
 
     /// Creates a job that runs an ended one again, with the same spec unless there is a new one. It belongs to the same
-    /// pipeline and is not held.
+    /// pipeline.
     pub(in crate::apply) fn rerun_job(
         &mut self,
         context: Context,
@@ -133,12 +133,13 @@ impl State {
         Ok(Outcome::Submitted { job: id, existing: false })
     }
 
-    /// Whether the retry of `old` is held, because `old` was marked or skipped before anybody released it. The retry
-    /// of a job that a user has cancelled is never held: released programs rely on that.
+    /// Whether the retry of `old` is held, because nobody has released `old`. Below [`APPROVAL_LEVEL`], that holds only
+    /// if `old` was marked or skipped.
     fn is_retry_held(&self, old: &Job) -> bool {
         let is_marked_or_skipped =
             matches!(old.reason.as_deref(), Some(Reason::Marked { .. } | Reason::Skipped { .. }));
-        self.feature_level() >= MARK_LEVEL && is_marked_or_skipped && self.has_ended_on_hold(old)
+        let level = if is_marked_or_skipped { MARK_LEVEL } else { APPROVAL_LEVEL };
+        self.feature_level() >= level && self.has_ended_on_hold(old)
     }
 
     /// The dependencies of a retry: the newest retry of each upstream job of the old job.

@@ -12,7 +12,8 @@ use crate::{
         },
         events::{EndReason, Event},
         ids::{JobId, PipelineId},
-        job::{JobState, Reason, finish},
+        job::{Job, JobState, Reason, finish},
+        mark::APPROVAL_LEVEL,
         outcome::{Outcome, Refusal},
         pipeline::{JobOptions, Pipeline, PipelineState},
     },
@@ -194,7 +195,8 @@ impl State {
             RunWhen::Success if dependent.failed.is_some() => {
                 return Some(Reason::Skipped { failed: dependent.failed });
             }
-            RunWhen::Always | RunWhen::Success => true,
+            RunWhen::Success => !self.follows_skipped_approval(id),
+            RunWhen::Always => true,
             RunWhen::Never => false,
             RunWhen::Failure => dependent.failed.is_some() || self.is_triggered_by_cancel(id),
         };
@@ -202,6 +204,23 @@ impl State {
             return Some(Reason::Skipped { failed: None });
         }
         self.unmet_condition(id, &dependent.comparisons)
+    }
+
+    /// Whether an upstream job of a single job was skipped while it was held, or was itself skipped for that reason.
+    /// The jobs of a pipeline file record no upstream jobs, and carry the conditions of their approvals instead.
+    fn follows_skipped_approval(&self, id: JobId) -> bool {
+        let is_unapproved = |upstream: &Job| {
+            // Nothing but this rule skips a single `success` job without a failure.
+            let is_single_success_job = self.job_options(upstream.id).is_some_and(|options| {
+                let when = options.dependency_state().map(|dependent| dependent.when);
+                when == Some(RunWhen::Success) && self.pipeline_progress(options.pipeline).is_none()
+            });
+            let is_skipped = matches!(upstream.reason.as_deref(), Some(Reason::Skipped { .. }));
+            is_skipped && (is_single_success_job || self.has_ended_on_hold(upstream))
+        };
+
+        self.feature_level() >= APPROVAL_LEVEL
+            && self.dependencies(id).filter_map(|upstream| self.job(upstream)).any(is_unapproved)
     }
 
     pub(in crate::apply) fn skip_job(&mut self, id: JobId, reason: Reason) {

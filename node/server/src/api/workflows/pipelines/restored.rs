@@ -39,6 +39,18 @@ pub(super) fn note_delay(state: &State, jobs: &[JobId]) {
     }
 }
 
+/// The command that releases a held job.
+pub(super) fn release(job: JobId) -> Command {
+    Command::StartJob(Box::new(StartJob {
+        job,
+        request: JobId(Uuid::now_v7().as_u128()),
+        rerun_if_ended: false,
+        spec: None,
+        constraints: Vec::new(),
+        extensions: Extensions::default(),
+    }))
+}
+
 impl Pipelines {
     /// Starts as many jobs as the deadline allows, oldest first. Administrators start all jobs, users their own.
     pub async fn start_restored(&self, call: Call, _: StartRestoredRequest) -> Result<StartRestoredResponse, Status> {
@@ -51,17 +63,9 @@ impl Pipelines {
 
         let total = held.len();
         let until = call.deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(call.deadline);
-        let starts = stream::iter(held).take_while(|_| std::future::ready(Instant::now() < until)).map(|job| {
-            let start = StartJob {
-                job,
-                request: JobId(Uuid::now_v7().as_u128()),
-                rerun_if_ended: false,
-                spec: None,
-                constraints: Vec::new(),
-                extensions: Extensions::default(),
-            };
-            call.for_batch().propose(&self.handle, Command::StartJob(Box::new(start)))
-        });
+        let starts = stream::iter(held)
+            .take_while(|_| std::future::ready(Instant::now() < until))
+            .map(|job| call.for_batch().propose(&self.handle, release(job)));
 
         let mut starts = std::pin::pin!(starts.buffer_unordered(MAX_CONCURRENT_STARTS));
         let mut started = 0;

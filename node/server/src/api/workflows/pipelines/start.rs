@@ -44,8 +44,15 @@ pub async fn start_job(handle: &Handle, call: Call, mut request: StartJobRequest
         image::check_job(&state, spec, &[])?;
     }
 
+    // The retry of a job that was cancelled on hold is held. This request asks to start it, so it is the approval.
+    let releases_retry = state.job(job).is_some_and(|old| old.cancel.is_some() && state.has_ended_on_hold(old));
+
     match call.commit(handle, Command::StartJob(Box::new(start))).await? {
-        (Outcome::Submitted { job, .. }, position) => {
+        (Outcome::Submitted { job, .. }, mut position) => {
+            if releases_retry {
+                // This is refused if the request is repeated after the retry has ended, which does no harm.
+                (_, position) = call.for_batch().propose(handle, restored::release(job)).await?;
+            }
             restored::note_delay(&state, &[job]);
             let id = job.to_string();
             audit::record_created(&id);
