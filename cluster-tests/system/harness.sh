@@ -27,6 +27,7 @@ port=${HODEI_TEST_PORT:-$((20000 + RANDOM % 1000 * 10))}
 
 is_isolated() { [[ $$ == 1 && -n ${ISOLATED_WORK:-} ]]; }
 if is_isolated; then work=$ISOLATED_WORK keep_work=yes; else work=$(mktemp -d -t hodei.XXXXXX) keep_work=no; fi
+chmod go+x "$work" # Isolated jobs must reach their directories.
 deferred=() checks=0 show_logs=yes
 declare -A pid=()
 

@@ -46,6 +46,8 @@ use_home
 
 say "==> a cluster with jobs"
 start_dev --agents 4
+# Only under these rights does the page offer to take over a colleague's work. `sharing` tests private ones.
+"$bin/hodei-node" cluster set --rights owners > /dev/null
 HODEI_PAGE=$(grep -oP '^dashboard: \K.*' "$work/dev.log")
 export HODEI_PAGE HODEI_DEV_PID=${pid[dev]} HODEI_NODE=$bin/hodei-node "${settings[@]}"
 start fill node "$tests/fill.js"

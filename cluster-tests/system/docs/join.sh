@@ -5,6 +5,7 @@
 #   join.sh [page] [beside_dev] [wrong_verb] [colleague] [names] [bash] [zsh] [fish] [addresses] [local_status]
 . "$(dirname "$0")/../harness.sh"
 
+need_root "for an agent that isolates the jobs of users"
 need_all tmux:tmux zsh:zsh fish:fish ip:iproute2 nsenter:util-linux openssl:openssl
 need_programs
 use_home
@@ -118,9 +119,10 @@ test_wrong_verb() {
 
 test_colleague() {
   local theirs answer
-  theirs=$(hodei job submit --name theirs --hold --output quiet -- true)
   open_bash cleo
   enter "$(invitation cleo)"
+  hodei team put lab --member cleo > /dev/null
+  theirs=$(hodei job submit --name theirs --team lab --hold --output quiet -- true)
   for answer in n:Pending y:Cancelled; do
     enter "clear; echo ${answer%:*} | script -qec 'hodei-node job cancel theirs' /dev/null; true"
     wait_for "the question" shows 'Cancel it'

@@ -471,14 +471,12 @@ export HODEI_SERVER=$servers
 
 identities=$HOME/.config/hodei/forge/$(hodei cluster status -o json | jq -r .cluster_id)
 
-hodei enroll "$servers" --identity "$work/ana" --token "$(hodei token create --role user --name ana -o quiet)" > /dev/null
-expect_in "a cluster with other users" "private rights, which would affect the user ana" "$(follow 1 2>&1 || true)"
-expect "its rights" shared "$(hodei cluster status -o json | jq -r .rights)"
-hodei user revoke ana > /dev/null
+hodei cluster set --rights owners > /dev/null
+expect_in "other rights" "a build could read the forge's token" "$(follow 1 2>&1 || true)"
+hodei cluster set --rights private > /dev/null
 
 # The first poll finds an empty repository.
 follow 1 -e "s|--team dev|& --cron '$leap_day'|" > setup.log
-expect "the rights" private "$(hodei cluster status -o json | jq -r .rights)"
 expect "the default timeout" 1h "$(hodei limit list -o json | jq -r '.[] | select(.user_name == "ci").default_timeout')"
 expect "the listed templates" builds "$(hodei template list -o quiet)"
 expect "warnings about a request" "" "$(request_build main 2>&1 > request)"

@@ -48,7 +48,6 @@ servers=10.87.0.1:$port,10.87.0.2:$port,10.87.0.3:$port
 start_lab_node() { start_ready "node$1" hodei-node "${@:2}" --data-dir "$HOME/node$1" --listen "10.87.0.$1:$port" --http off; }
 start_lab_node 1 init
 for number in 2 3; do start_lab_node "$number" join "10.87.0.1:$port" --token "$(token node)"; done
-hodei cluster set --rights private &> /dev/null
 launcher=(ip netns exec worker env "PATH=/run/venv/bin:$PATH" unshare --uts sh -c 'hostname gpu1; exec "$@"' sh)
 start_agent agent --isolate --cpus 16 --capacity 16
 launcher=()

@@ -5,6 +5,7 @@
 #
 #   cluster-tests/system/jobs/usage.sh
 . "$(dirname "$0")/../harness.sh"
+need_root "for agents that isolate the jobs of users"
 need jq jq
 need_programs
 use_home
@@ -15,6 +16,7 @@ start_agent doomed --capacity 1 --cpus 1 --memory-mb 1024 --label role=doomed
 # witness USER QUEUE CORES GIB GPUS SECONDS EXIT: a job that appends the time to a file of its own, ten times a second.
 readings=$work/readings
 mkdir "$readings"
+chmod 1777 "$work" "$readings"
 cat > "$work/witness" << END
 #!/usr/bin/env bash
 echo \$\$ > "$work/\$HODEI_JOB_ID.pid"
@@ -34,7 +36,7 @@ submit() {
   [[ $5 == 0 ]] || resources+=(--gpu "$5")
   [[ $3 == 0 ]] || resources+=(--cpu "$3")
   hodei --identity "$work/$1" job submit --output quiet --queue "$2" "${resources[@]}" --constraint "label.role=${role:-main}" "${@:8}" \
-    -- "$work/witness" "${@:1:7}"
+    --working-directory "$work" -- "$work/witness" "${@:1:7}"
 }
 
 # A line for each attempt: user, queue, cores, GiB, GPUs, first and last reading.

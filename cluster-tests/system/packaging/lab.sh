@@ -76,8 +76,7 @@ for machine in b c; do
 done
 wait_for "three machines" is_complete by me
 follow ana b $tutorial "4. Add a user" 2 -e "s/USER_TOKEN/$(follow me a $tutorial "4. Add a user" 1 | tail -n 1)/"
-follow me a $tutorial "4. Add a user" 3
-expect "Ana's tasks" 6 "$(follow ana b $tutorial "4. Add a user" 4 | grep -c 'ana on [abc]$')"
+expect "Ana's tasks" 6 "$(follow ana b $tutorial "4. Add a user" 3 | grep -c 'ana on [abc]$')"
 for machine in "${machines[@]}"; do close_terminals "$machine"; done
 for machine in "${machines[@]}"; do follow me "$machine" $tutorial "6. Clean up" 1; done
 expect "what is left in the homes" "" "$(find "$work/home" -mindepth 1 -name '*hodei*')"
@@ -91,8 +90,7 @@ for machine in "${machines[@]}"; do
 done
 wait_for "three machines" is_complete hodei
 for user in ana bob; do
-  follow $user b $units Users 2 -e "s/TOKEN/$(follow root a $units Users 1 -e "s/ana/$user/" "${as_admin[@]}" | tail -n 1)/"
-  follow root a $units Users 3 -e "s/ana/$user/g" "${as_admin[@]}"
+  follow $user b $units Users 2 -e "s/TOKEN/$(follow root a $units Users 1 -e "s/ana/$user/g" "${as_admin[@]}" | tail -n 1)/"
 done
 
 say "==> two users"

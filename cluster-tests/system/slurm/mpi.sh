@@ -45,7 +45,6 @@ servers=10.84.0.1:$port,10.84.0.2:$port,10.84.0.3:$port
 start_lab_node() { start_ready "node$1" hodei-node "${@:2}" --data-dir "$HOME/node$1" --listen "10.84.0.$1:$port" --http off; }
 start_lab_node 1 init
 for number in 2 3; do start_lab_node "$number" join "10.84.0.1:$port" --token "$(token node)"; done
-hodei cluster set --rights private &> /dev/null
 hodei user set "$(hodei user list --output quiet)" --account nobody > /dev/null
 
 start_worker() {

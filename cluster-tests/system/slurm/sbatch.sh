@@ -376,17 +376,14 @@ END
 test_privacy() {
   local job
   enter privacy
-  expect_in "the warning" "uses HF_TOKEN" "$(batch --wait -o shared <<< 'echo "[$HF_TOKEN]"' 2>&1)"
-  expect "shared rights" "[]" "$(cat shared)"
-  expect_like "a variable that a program may read" "*does not get *LR*" "$(LR=0.5 batch --test-only <<< true 2>&1)"
-  batch --wait --export=ALL -o all <<< 'echo "[$HF_TOKEN]"' > /dev/null
-  expect "--export=ALL" "[hidden]" "$(cat all)"
+  expect "warnings" "" "$(batch --wait -o shared <<< 'echo "[$HF_TOKEN]"' 2>&1 > /dev/null)"
+  expect "the whole environment" "[hidden]" "$(cat shared)"
   stop agent
   start_worker isolating --isolate
-  hodei cluster set --rights private &> /dev/null
+  expect "an administrator without an account" root "$(hodei job run --here --output quiet -- id -un)"
   hodei user set "$(hodei user list --output quiet)" --account nobody > /dev/null
   job=$(batch --wait -n 2 -o private <<< 'srun echo "[$HF_TOKEN]"')
-  expect "private rights" "nobody [hidden] [hidden]" "$(stat -c %U private) $(xargs < private)"
+  expect "an isolated job" "nobody [hidden] [hidden]" "$(stat -c %U private) $(xargs < private)"
   expect "--here" "$PWD hidden" "$(hodei job run --here --output quiet -- sh -c 'echo "$PWD $HF_TOKEN"')"
   expect "another user's file" 1 "$(exit_code batch --wait -J denied -o shared <<< true)"
   expect_in "its cause" "nobody cannot write the output file shared" "$(hodei job logs denied 2>&1)"

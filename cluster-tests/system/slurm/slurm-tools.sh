@@ -155,5 +155,5 @@ exec < /dev/null
 start_cluster
 for number in 1 2; do start_agent "agent$number" --cpus 4 --capacity 4 --label "address=127.0.0.1$number"; done
 wait_for "the agents" has_workers 2
-expect_in "a warning about the environment" "2 of 2 workers run without --isolate" "$(hodei slurm link "$work/bin" 2>&1)"
+hodei slurm link "$work/bin" > /dev/null
 run_steps commands submitit dask batchspawner rslurm myqueue reportseff snakemake

@@ -36,7 +36,7 @@ use("the work of a team says that it is private to others", "users", async (admi
       assert.equal(await tom.page.locator("main [role=alert], main .head button, main textarea").count(), 0, address);
     }
   } finally {
-    await api("cluster", { rights: "shared" }, "PATCH");
+    await api("cluster", { rights: "owners" }, "PATCH");
     await Promise.all([eva, tom].map(({ page }) => page.context().close()));
   }
 });

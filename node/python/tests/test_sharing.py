@@ -17,7 +17,6 @@ def users(tmp_path_factory):
             token = fleet.cli("token", "create", "--role=user", "--name", name)
             fleet.cli("enroll", fleet.nodes[0].address, "--token", token, "--identity", directory / name)
         fleet.cli("team", "put", "web", "--member=ana", "--member=ci", "--identity", fleet.identity)
-        fleet.cli("cluster", "set", "--rights=private", "--identity", fleet.identity)
         clusters = [fleet.connect(identity=directory / name) for name in names]
         yield clusters
         for cluster in clusters:

@@ -20,8 +20,8 @@ view! {
         pub applied_index: u64,
         /// The nodes.
         pub nodes: Vec<Node> = status.nodes.iter().map(Node::from).collect(),
-        /// Who may change jobs, pipelines, schedules and templates: `shared` (every user) or `owners`. `private` is
-        /// like `owners`, and also hides their content from other users.
+        /// Who may read a user's work: its team (`private`) or every user (`owners`). Below feature level 9, it may be
+        /// `shared`, and every user may also change it.
         pub rights: String = super::text(&status.rights).unwrap_or_else(|| "shared".to_owned()),
         /// How long ended jobs are kept; null from a node before 0.5.0.
         pub retention: Option<Retention> = status.retention.as_ref().map(Retention::from),

@@ -138,8 +138,7 @@ pub struct SecretUsers {
 /// Who may change jobs, pipelines, schedules, templates and limits.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Rights {
-    /// `shared`: every user; `owners`: the owner and administrators; `private`: like `owners`, and other users cannot
-    /// read the content.
+    /// Who may read a user's work: its team (`private`) or every user (`owners`).
     pub rights: String,
     /// Warnings about the change's effects on schedules, workers and pools.
     pub warnings: Vec<String>,

@@ -8,6 +8,7 @@
 mod files;
 mod load;
 mod rotation;
+mod users;
 
 use std::{
     cell::RefCell,
@@ -94,6 +95,7 @@ async fn upgrade(released: &Path, report: &mut Report) {
         add_agent(&mut cluster).await;
     }
     let load = Load::begin(&cluster).await;
+    let users = users::begin(&cluster).await;
     check(&cluster, released).await;
 
     for node in 0..NODES {
@@ -152,6 +154,8 @@ async fn upgrade(released: &Path, report: &mut Report) {
     report.step("the upgrade is finalized");
     cluster.cli().ok(&["cluster", "upgrade", "finalize"]).await;
     check(&cluster, released).await;
+    report.step("the jobs of two users go on under private rights");
+    users::finish(&cluster, &users).await;
     report.step("files in parts pass between both versions of the command line and the agent");
     files::round_trips(&cluster, released, [on(0), on(old_agent)]).await;
     report.step("then the released binary does not start on node 1, and the new one does");
