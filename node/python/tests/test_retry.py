@@ -61,10 +61,12 @@ def test_attach_takes_the_newest_map_or_an_id(cluster):
 
 @pytest.fixture
 def other(fleet, tmp_path):
-    """The cluster as a second user sees it."""
-    fleet.cli("enroll", fleet.nodes[0].address, "--token", fleet.token("user"), "--identity", tmp_path / "other")
+    """The cluster as a second administrator sees it. Under the rights `owners`, a retry belongs to its caller."""
+    fleet.cli("enroll", fleet.nodes[0].address, "--token", fleet.token("admin"), "--identity", tmp_path / "other")
+    fleet.cli("cluster", "set", "--rights=owners")
     with fleet.connect(identity=tmp_path / "other") as cluster:
         yield cluster
+    fleet.cli("cluster", "set", "--rights=private")
 
 
 def test_the_results_of_another_user_need_trust(cluster, other):
