@@ -62,7 +62,7 @@ async fn a_pipeline_groups_jobs_and_is_cancelled_as_a_whole() {
 async fn an_api_key_is_printed_once_and_alone() {
     let cluster = Cluster::one().await;
     let cli = cluster.cli();
-    let created = cli.run(&["key", "create", "--name", "ci", "--scope", "user", "--ttl", "30d"]).await.expect(0);
+    let created = cli.run(&["key", "create", "--name", "ci", "--scope", "admin", "--ttl", "30d"]).await.expect(0);
     let key = created.text();
     assert!(key.starts_with("hodei-key-") && key.lines().count() == 1, "{key}");
     let listed = cli.run(&["key", "list", "--output", "json"]).await.expect(0);
@@ -73,7 +73,7 @@ async fn an_api_key_is_printed_once_and_alone() {
     let keys: Value = serde_json::from_str(&listed.text()).unwrap();
     assert_eq!(
         (&keys[0]["name"], &keys[0]["scope"], &keys[0]["state"]),
-        (&"ci".into(), &"user".into(), &"valid".into())
+        (&"ci".into(), &"admin".into(), &"valid".into())
     );
 
     let id = keys[0]["id"].as_str().unwrap();

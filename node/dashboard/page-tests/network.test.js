@@ -45,7 +45,7 @@ describe("keys", { concurrency: 2 }, () => {
   );
 
   test("an ended key leads to sign-in and back", async () => {
-    const [first, second] = await Promise.all(["first", "second"].map((name) => api("keys", { name, scope: "user" })));
+    const [first, second] = await Promise.all(["first", "second"].map((name) => api("keys", { name, scope: "admin" })));
     const page = await open(chromium, "jobs?status=RUNNING", { key: first.key });
     await api(`keys/${first.id}`, undefined, "DELETE");
     await page.getByRole("heading", { name: "Sign in" }).waitFor();

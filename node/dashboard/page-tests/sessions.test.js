@@ -8,7 +8,7 @@ import { openWith } from "./use.js";
 
 const DRAFT = "private draft";
 
-const newKey = (name) => api("keys", { name, scope: "user" });
+const newKey = (name) => api("keys", { name, scope: "admin" });
 
 async function signIn(page, key) {
   await page.getByLabel("API key").fill(key);

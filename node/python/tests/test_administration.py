@@ -58,8 +58,8 @@ def test_only_an_administrator_sets_an_email_address(cluster: hodei.Cluster, fle
         cluster.set_email(user, "no address")
     with pytest.raises(hodei.NotFound, match="nobody"):
         cluster.set_email("nobody", "ana@example.org")
-    with fleet.connect(identity=None, key=fleet.key("user"), ca=fleet.identity / "ca.pem") as plain, pytest.raises(hodei.NotAllowed):
-        plain.set_email(user, None)
+    with fleet.connect(identity=None, key=fleet.key("read"), ca=fleet.identity / "ca.pem") as reader, pytest.raises(hodei.NotAllowed):
+        reader.set_email(user, None)
     assert cluster.users()[0]["email"] == "ana@example.org"
 
     cluster.set_email(user, None)

@@ -42,7 +42,7 @@ def test_the_variables_of_the_command_line_apply_and_those_of_proxies_do_not(fle
 
 def test_an_api_key_has_its_scope(fleet):
     url, ca = f"https://{fleet.nodes[0].http_address}", fleet.identity / "ca.pem"
-    with hodei.connect(url, key=fleet.key("user"), ca=ca) as cluster:
+    with hodei.connect(url, key=fleet.key("admin"), ca=ca) as cluster:
         assert list(cluster.map(abs, [-1], name="by key")) == [1]
     with hodei.connect(url, key=fleet.key("read"), ca=ca) as cluster:
         assert list(cluster.attach("by key")) == [1]
@@ -94,7 +94,7 @@ def connect_through_proxy(fleet):
     with ExitStack() as stack:
 
         def connect(cuts, **options):
-            proxy, key = stack.enter_context(Proxy(fleet.nodes[0].http_address, cuts)), fleet.key("user")
+            proxy, key = stack.enter_context(Proxy(fleet.nodes[0].http_address, cuts)), fleet.key("admin")
             return stack.enter_context(repeated(lambda: hodei.connect(f"http://{proxy.address}", key=key, **options))), proxy
 
         yield connect

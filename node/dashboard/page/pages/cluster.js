@@ -129,12 +129,11 @@ const keyTable = (keys, load) =>
     may("user") &&
       askingButton(
         "Revoke",
-        `Revoke the key ${key.name}? Whoever uses it loses access at once.`,
+        `Revoke the key ${key.name} and the keys that it has created? Whoever uses them loses access at once.`,
         async () => {
-          const { descendants } = await send("DELETE", `keys/${key.id}?descendants=false`);
+          await send("DELETE", `keys/${key.id}?descendants=true`);
           await load();
-          const names = descendants.map((child) => child.name).join(", ");
-          return names ? `The key is revoked. It has created keys that are still valid: ${names}` : "The key is revoked";
+          return "The key is revoked";
         },
         key.name,
       ),

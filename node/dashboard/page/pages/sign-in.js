@@ -22,7 +22,7 @@ export function signIn(view) {
         }),
         el("p", { id: "problem", class: "problem", role: "alert" }, problem),
         el("button.primary", "Sign in"),
-        el("p.quiet", "Create a key on a machine where you are enrolled:"),
+        el("p.quiet", "Create a key on a machine where you are enrolled. An administrator needs --scope admin:"),
         command("hodei-node key create --name browser --scope user --ttl 30d"),
         el("p.quiet", "Or let the command line open this page without a key:"),
         command("hodei-node ui"),

@@ -48,7 +48,7 @@ pub struct NewKey {
 pub enum KeyScope {
     /// Read everything that a user may read.
     Read,
-    /// Do what a user may do.
+    /// Do what a user may do. Under private rights, only for the key of a plain user.
     User,
     /// Do what an administrator may do.
     Admin,
@@ -63,12 +63,12 @@ pub struct KeyQuery {
     cursor: Option<String>,
 }
 
-/// What else to revoke.
+/// Whether to answer with a body.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct RevokeQuery {
-    /// Whether to also revoke the keys created with this key, recursively. With either value, the response lists them.
+    /// With either value, the response lists the key's descendants. They are always revoked.
     descendants: Option<bool>,
 }
 
@@ -157,7 +157,7 @@ pub async fn create(
     Ok((StatusCode::CREATED, Json(json::value(created))))
 }
 
-/// Revoke an API key whose scope does not exceed the caller's. Its open streams end within seconds.
+/// Revoke an API key whose scope does not exceed the caller's, and the keys that it has created. Their open streams end within seconds.
 #[utoipa::path(
     delete, path = "/keys/{id}", tag = "keys", params(("id" = String, Path), RevokeQuery),
     responses(
@@ -172,7 +172,7 @@ pub async fn revoke(
     Params(RevokeQuery { descendants }): Params<RevokeQuery>,
 ) -> Result<Response, HttpError> {
     let key: KeyId = id.parse().map_err(|_| HttpError::not_found("key", &id))?;
-    let request = RevokeKeyRequest { id: key.to_string(), descendants: descendants.unwrap_or(false) };
+    let request = RevokeKeyRequest { id: key.to_string(), descendants: true };
     let response = api.keys.revoke_key(call, request).await.map_err(about("key", &id))?;
 
     if descendants.is_none() {

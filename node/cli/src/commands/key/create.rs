@@ -17,13 +17,13 @@ use crate::{
 /// Create an API key. It is printed only once, on stdout.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Revoking the owner also revokes the key. The key never has more permissions than its owner.\n\nExample:\n  hodei-node key create --name ci --scope user --ttl 30d > ci.key"
+    after_help = "Revoking the owner also revokes the key. The key never has more permissions than its owner.\n\nExample:\n  hodei-node key create --name ci --scope user --ttl 30d > ci.key    # as a plain user\n  hodei-node key create --name ops --scope admin > ops.key"
 )]
 pub struct Args {
     /// Name of the key
     #[arg(long)]
     name: String,
-    /// Permissions of the key: read, user (jobs) or admin (everything)
+    /// Permissions of the key: read, user (a plain user's jobs) or admin (everything)
     #[arg(long, value_name = "S")]
     scope: Scope,
     /// How long the key is valid

@@ -10,7 +10,7 @@ use crate::{Global, exit::CommandFuture};
 
 /// Manage API keys for the HTTP API.
 #[derive(Debug, Subcommand)]
-#[command(after_help = "Example:\n  hodei-node key create --name ci --scope user --ttl 30d")]
+#[command(after_help = "Example:\n  hodei-node key create --name prometheus --scope read --ttl 30d")]
 pub enum Command {
     /// Create an API key
     Create(create::Args),

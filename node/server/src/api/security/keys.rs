@@ -9,7 +9,7 @@ use hodei_raft::{Handle, View};
 use hodei_state::{
     command::{Command, CreateKey},
     extensions::Extensions,
-    ids::KeyId,
+    ids::{Caller, KeyId},
     key::{ApiKey, PARENT_LEVEL, Scope},
     outcome::{Outcome, Refusal},
 };
@@ -19,6 +19,9 @@ use crate::{
     api::{Call, request::paging},
     describe, error, size,
 };
+
+const ADMINISTRATOR_SCOPES: &str = "admin or read, because an administrator's key of scope user could submit nothing under \
+                                    private rights. Use the scope admin, or create the key as a plain user";
 
 #[derive(Clone)]
 pub struct Keys {
@@ -45,9 +48,11 @@ impl Keys {
         request: CreateKeyRequest,
     ) -> Result<CreateKeyResponse, Status> {
         let mut create = keys::create(request)?;
-        if let Some(parent) = parent
-            && call.view(&self.handle, false).await?.state.feature_level() >= PARENT_LEVEL
-        {
+        let state = call.view(&self.handle, false).await?.state;
+        if create.scope == Scope::User && matches!(call.caller, Caller::Admin(_)) && state.is_private() {
+            return Err(error::invalid("scope", ADMINISTRATOR_SCOPES));
+        }
+        if let Some(parent) = parent.filter(|_| state.feature_level() >= PARENT_LEVEL) {
             create.extensions = create.extensions.with(CreateKey::PARENT, &parent);
         }
 
@@ -73,8 +78,8 @@ impl Keys {
         Ok(ListKeysResponse { keys, position: Some(describe::position(position)), next_page_token })
     }
 
-    /// Revokes one of the caller's keys, or any key for an administrator. The response lists the key's descendants: the
-    /// keys that were created with it, directly or indirectly.
+    /// Revokes one of the caller's keys, or any key for an administrator, with its descendants: the keys that were
+    /// created with it, directly or indirectly.
     ///
     /// # Errors
     /// Bad input, no such key, a key of a wider scope than the caller's, no quorum.
@@ -91,7 +96,8 @@ impl Keys {
             }
         }
 
-        let extensions = if request.descendants {
+        let descendants_revoked = before.feature_level() >= PARENT_LEVEL;
+        let extensions = if descendants_revoked {
             Extensions::default().with(Command::DESCENDANTS, &())
         } else {
             Extensions::default()
@@ -105,6 +111,6 @@ impl Keys {
             |key: &&ApiKey| before.api_key(key.id).is_none_or(|old| before.check_key_use(old, after.stamp()).is_ok());
         let descendants = after.key_descendants(id).into_iter().filter(was_valid);
         let descendants = descendants.map(|key| keys::key(&after, key)).collect();
-        Ok(RevokeKeyResponse { position: Some(position), descendants, descendants_revoked: request.descendants })
+        Ok(RevokeKeyResponse { position: Some(position), descendants, descendants_revoked })
     }
 }

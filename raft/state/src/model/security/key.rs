@@ -1,7 +1,8 @@
 //! The rows of API keys, by which programs without a client certificate act on behalf of a user.
 //!
 //! The state holds only the hash of a key's secret. A key acts for its owner within its scope, and stops working when
-//! the owner is revoked. A key that was created with another key records that key as its parent, and may outlive it.
+//! the owner is revoked. A key that was created with another key records that key as its parent. It is revoked with its
+//! parent, but may expire later.
 
 use serde::{Deserialize, Serialize};
 
