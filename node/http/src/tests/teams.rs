@@ -221,7 +221,7 @@ async fn replacing_keys_names_the_schedules_and_templates_of_the_user() {
 
     assert_eq!(ask(admin, "POST /users/ana/tokens", json!({}), 201).await["warnings"], json!([]));
     let expected = json!([
-        "schedule nightly of ana keeps running; if a key was stolen, review or remove it",
+        "schedule nightly of ana is paused until `schedule resume`; if a key was stolen, review or remove it",
         "template ci keeps what ana has put (ci@2); if a key was stolen, review or remove it",
     ]);
     assert_eq!(ask(admin, "POST /users/ana/tokens", json!({ "replace": true }), 201).await["warnings"], expected);

@@ -43,7 +43,7 @@ pub struct Args {
     /// Let an enrolled user enroll again, for example on a second laptop
     #[arg(long = "for", value_name = "USER", conflicts_with_all = ["name", "team"], value_parser = NonEmptyStringValueParser::new())]
     user: Option<String>,
-    /// With --for: revoke the user's other keys, API keys too
+    /// With --for: revoke the user's other keys, API keys too, and pause the user's schedules
     #[arg(long, requires = "user", conflicts_with_all = ["name", "team"])]
     replace: bool,
     /// With --name: the user joins this team, which is charged for the user's jobs. With --role agent: the workers run only this team's jobs

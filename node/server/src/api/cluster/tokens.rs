@@ -145,7 +145,7 @@ fn remaining_definitions(state: &State, user: UserId) -> Vec<String> {
     let mut warnings = Vec::new();
 
     for schedule in state.schedules().filter(|schedule| schedule.owner == user) {
-        let status = if schedule.paused.is_some() { "can still be resumed" } else { "keeps running" };
+        let status = if schedule.paused.is_some() { "is paused until `schedule resume`" } else { "keeps running" };
         warnings.push(format!("schedule {} of {user_name} {status}; {ADVICE}", schedule.name));
     }
 

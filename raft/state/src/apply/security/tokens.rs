@@ -75,7 +75,7 @@ impl State {
             return self.create_token(context, create);
         }
 
-        let mut revoke_keys_of = None;
+        let mut replaced_user = None;
         match *binding {
             TokenBinding::Team(ref team) => {
                 check(create.role == Role::Agent, "role", "agent, because the token has a team")?;
@@ -86,9 +86,7 @@ impl State {
                 let role = if matches!(party, Caller::Admin(_)) { Role::Admin } else { Role::User };
                 check(create.role == role, "role", &format!("{}, the role of the user", role.as_str()))?;
                 check(create.uses == 1, "uses", "1, because the token is for one user")?;
-                if replace && party != context.caller {
-                    revoke_keys_of = Some(party);
-                }
+                replaced_user = replace.then_some(party);
             }
         }
 
@@ -96,8 +94,11 @@ impl State {
         if let Some(token) = self.token(create.token).cloned() {
             self.put_token(token.with(Token::BINDING, binding));
         }
-        if let Some(party) = revoke_keys_of {
-            self.revoke_user_keys(context, party, create.token)?;
+        if let Some(party) = replaced_user {
+            self.pause_after_key_loss(party, context.caller);
+            if party != context.caller {
+                self.revoke_user_keys(context, party, create.token)?;
+            }
         }
         Ok(outcome)
     }
@@ -199,6 +200,10 @@ impl State {
                 check(!self.is_key_known(request.key), "csr_der", "a request for a new key")?;
                 if replace {
                     self.revoke_user_keys(context, party, token.id)?;
+                }
+                // The keys of the token's own creator have worked until now, also for a thief.
+                if replace && token.created_by == party {
+                    self.pause_after_key_loss(party, party);
                 }
                 self.add_user_key(party, request.key);
                 return Ok(party);

@@ -14,6 +14,9 @@ use crate::{
     state::State,
 };
 
+/// From this feature level on, replacing a user's keys pauses the user's schedules.
+const PAUSING_LEVEL: u32 = 9;
+
 impl State {
     /// Checks that a user is enrolled and may get another key, and returns the user's identity.
     pub(in crate::apply) fn key_holder(&self, user: UserId, replace: bool) -> Result<Caller> {
@@ -33,6 +36,13 @@ impl State {
             UserKey { owner: holder, revoked_at: None, extensions: Extensions::default() },
             &mut self.dirty,
         );
+    }
+
+    /// Pauses a user's schedules, because a thief of a key may have put them.
+    pub(in crate::apply) fn pause_after_key_loss(&mut self, holder: Caller, by: Caller) {
+        if self.feature_level() >= PAUSING_LEVEL {
+            self.pause_schedules_of(holder, by);
+        }
     }
 
     /// Revokes a user's keys, and every credential with which a thief of a key could regain access: the user's API

@@ -84,7 +84,7 @@ impl State {
         self.scheduled_work.remove(&name_key(name), &mut self.dirty);
     }
 
-    /// Pauses the schedules of a revoked user, because their runs would be refused.
+    /// Pauses the schedules of a user who is revoked, or whose keys are replaced.
     pub(crate) fn pause_schedules_of(&mut self, owner: Caller, by: Caller) {
         let own = self.schedules().filter(|schedule| schedule.owner == owner);
         for mut schedule in own.cloned().collect::<Vec<_>>() {
