@@ -69,7 +69,7 @@ groups:
 
       # What `hodei-node doctor` lists. Each node has the whole list.
       - alert: HodeiNeedsAttention
-        expr: max by (code, severity) (hodei_findings{severity!="notice", code!~"schedule_(failed|refused|overdue|owner_revoked)|workers_unavailable"}) > 0
+        expr: max by (code, severity) (hodei_findings{severity!="notice", code!~"schedule_(failed|refused|overdue|blocked|owner_revoked)|workers_unavailable"}) > 0
         for: 10m
         labels: {severity: warning}
         annotations:

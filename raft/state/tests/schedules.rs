@@ -14,9 +14,10 @@ use hodei_scheduler::{
 };
 use hodei_state::{
     State,
+    access::TokenBinding,
     command::{
-        Command, CreateToken, Envelope, Init, OpenSession, PauseSchedule, PutSchedule, PutTemplate, RemoveByName,
-        ScheduleFired, SubmitJob, UseToken,
+        AccessCommand, Command, CreateToken, Envelope, Init, OpenSession, PauseSchedule, PutSchedule, PutTemplate,
+        RemoveByName, ScheduleFired, SubmitJob, UseToken,
     },
     events::Event,
     extensions::{Extensions, Field, Fields},
@@ -411,6 +412,64 @@ fn a_run_that_starts_after_its_time_was_given_up_is_tracked() {
     world.submit(world.now);
     world.note(world.now);
     assert_eq!(world.state.live_runs(world.schedule()).len(), 2);
+}
+
+#[test]
+fn three_runs_that_are_skipped_behind_one_without_a_timeout_block_a_schedule() {
+    for timeout_ms in [None, Some(60 * MINUTE_MS)] {
+        let mut world = World::new(FEATURE_LEVEL, 0);
+        world.put(ADMIN, MissedRuns::Latest);
+        let at = world.now;
+        let job = JobId(run_id(NAME, WallTime(at)));
+        let spec = JobSpec {
+            lost_after_ms: defaults::LOST_AFTER_MS,
+            timeout_ms,
+            body: Body::Inline(vec![1]),
+            ..JobSpec::default()
+        };
+        world.apply(
+            ADMIN,
+            Command::SubmitJob(Box::new(SubmitJob { job, digest: [0; 32], idempotency_key: None, spec })),
+        );
+        world.apply(NODE, Command::Assign { job, attempt: 1, on: WORKER, heartbeat: 1, choice: Choice::default() });
+        world.live.insert(at, world.state.attempt(job, 1).unwrap().id);
+        world.note(at);
+
+        for _ in 0..3 {
+            assert_eq!(world.health(), Health::Ok);
+            world.pass(RUN_INTERVAL_MS - world.now % RUN_INTERVAL_MS);
+            world.catch_up();
+        }
+        let blocked = Health::Blocked(Run { at: WallTime(at), result: RunResult::Job });
+        let expected = if timeout_ms.is_some() { Health::Ok } else { blocked };
+        assert_eq!(world.health(), expected);
+
+        let manual = world.run_by_hand();
+        world.end(manual, 0);
+        assert_eq!(world.health(), expected, "a manual run does not unblock the schedule");
+
+        world.end(at, 0);
+        assert_eq!(world.health(), Health::Ok);
+    }
+}
+
+#[test]
+fn replacing_the_keys_of_the_owner_pauses_a_schedule() {
+    for (level, replace, expected) in [(9, true, Health::Paused), (9, false, Health::Ok), (8, true, Health::Ok)] {
+        let mut world = World::new(level, 0);
+        world.put(USER, MissedRuns::Latest);
+
+        let token = CreateToken { token: TokenId(9), role: Role::User, secret: [9; 32], ttl_ms: MINUTE_MS, uses: 1 };
+        let binding = TokenBinding::User { user: UserId(2), replace };
+        world
+            .apply(ADMIN, AccessCommand::CreateBoundToken { token, binding, extensions: Extensions::default() }.into());
+        assert_eq!(world.health(), expected, "level {level}");
+
+        world.put(USER, MissedRuns::Latest);
+        assert_eq!(world.health(), expected, "a put does not resume it");
+        world.pause(false);
+        assert_eq!(world.health(), Health::Ok);
+    }
 }
 
 #[test]

@@ -43,7 +43,7 @@ view! {
         /// The file or template that the schedule runs; null in lists.
         pub work: Option<Work> = schedule.work.as_ref().map(Work::from),
         /// `ok`, `failed` (the last run), `refused` (the last run), `overdue` (no success within the expected time),
-        /// `paused` or `owner_revoked`.
+        /// `blocked` (by a run without a timeout), `paused` or `owner_revoked`.
         pub health: Option<String> = text(&schedule.health),
         /// Why the last run failed; null if no run has failed since the last success.
         pub failure: Option<String> = text(&schedule.failure),

@@ -46,7 +46,7 @@ run = "./backup.sh"
 `;
 const OVERLAP = { skip: "skip the new run", replace: "cancel the last run", allow: "let both run" };
 const MISSED = { latest: "start the latest one late", none: "skip them" };
-const TROUBLES = { failed: "Last run failed", refused: "Refused", overdue: "Overdue", owner_revoked: "Owner revoked" };
+const TROUBLES = { failed: "Last run failed", refused: "Refused", overdue: "Overdue", blocked: "Blocked", owner_revoked: "Owner revoked" };
 const HOUR = 3_600_000;
 const RESULTS = { missed: "missed", overlapped: "skipped, because the last run had not ended", refused: "refused" };
 

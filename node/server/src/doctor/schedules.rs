@@ -8,8 +8,8 @@ use hodei_proto::v1::{Finding, SubscribeLogsRequest};
 use hodei_raft::Handle;
 use hodei_state::{
     State,
-    ids::WallTime,
-    schedule::{Health, Schedule},
+    ids::{JobId, WallTime},
+    schedule::{Health, RunResult, Schedule},
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -27,7 +27,7 @@ const TAIL_BYTES: usize = 4_096;
 /// How long an alert waits for the output of a failed run.
 const TAIL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Reports a schedule whose owner is revoked, whose last run failed or could not start, or whose success is overdue.
+/// Reports a schedule whose [`Health`] needs attention.
 pub fn examine(state: &State, schedule: &Schedule, now: WallTime) -> Option<Finding> {
     let name = &schedule.name;
     let health = state.schedule_health(schedule, now);
@@ -49,6 +49,12 @@ pub fn examine(state: &State, schedule: &Schedule, now: WallTime) -> Option<Find
         Health::Overdue => {
             let within = DurationText(schedule.expectation()?.within_ms);
             ("schedule_overdue", format!("has had no success within {within}"), get)
+        }
+        Health::Blocked(run) => {
+            let id = JobId(state.newest_of_run(name, run));
+            let noun = if run.result == RunResult::Pipeline { "pipeline" } else { "job" };
+            let problem = format!("skips its runs, because {noun} {id} has not ended and has no timeout");
+            ("schedule_blocked", problem, format!("hodei-node {noun} get {id}"))
         }
     };
 

@@ -39,7 +39,7 @@ const MAX_TRACKED_RELEASES: usize = 10_000;
 /// The `blocker` label of jobs that are not blocked.
 const NO_BLOCKER: &str = "none";
 /// The values of the `health` label. Each is exported even if no schedule has it.
-const HEALTHS: [&str; 6] = ["ok", "failed", "refused", "overdue", "paused", "owner_revoked"];
+const HEALTHS: [&str; 7] = ["ok", "failed", "refused", "overdue", "blocked", "paused", "owner_revoked"];
 /// How jobs can end: the state and the reason.
 const ENDS: &[(&str, &str)] = &[
     ("completed", "exited"),

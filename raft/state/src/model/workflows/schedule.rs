@@ -33,6 +33,8 @@ use crate::{
 pub const MAX_SCHEDULES: usize = 10_000;
 /// The number of runs in a schedule's history.
 pub const MAX_RUNS: usize = 50;
+/// The number of runs in a row that a schedule skips before it is [`Health::Blocked`].
+pub const BLOCKED_SKIPS: usize = 3;
 /// From this feature level on, schedules record the results of their runs, updating a schedule preserves its pause and
 /// its due run, and templates never reuse a version number.
 pub const TRACKING_LEVEL: u32 = 4;
@@ -317,6 +319,8 @@ pub enum Health {
     Failed(Run),
     /// No run has succeeded within the expected time.
     Overdue,
+    /// The newest [`BLOCKED_SKIPS`] runs were skipped behind this run, which has no timeout.
+    Blocked(Run),
     Ok,
 }
 
@@ -329,6 +333,7 @@ impl Health {
             Self::Refused => "refused",
             Self::Failed(_) => "failed",
             Self::Overdue => "overdue",
+            Self::Blocked(_) => "blocked",
             Self::Ok => "ok",
         }
     }

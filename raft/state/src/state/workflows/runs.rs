@@ -14,13 +14,14 @@ use crate::model::{
     pipeline::{Pipeline, PipelineState},
     provider::name_key,
     schedule::{
-        Health, MAX_RUNS, NEWEST_RUN_LEVEL, OpenRun, Overlap, Run, RunEnd, RunOutcomes, RunResult, Schedule,
-        TRACKING_LEVEL, run_id,
+        BLOCKED_SKIPS, Health, MAX_RUNS, NEWEST_RUN_LEVEL, OpenRun, Overlap, Run, RunEnd, RunOutcomes, RunResult,
+        Schedule, TRACKING_LEVEL, run_id,
     },
+    timeout::timeout_ms,
 };
 use crate::state::State;
 
-/// Maximum number of an array's tasks that are searched for a failed one.
+/// Maximum number of an array's tasks, or of a pipeline's jobs, that one search reads.
 const MAX_TASKS_SEARCHED: u32 = 10_000;
 /// How far a chain of retries is followed back.
 pub(in crate::state) const MAX_RETRIES_SEARCHED: usize = 1_000;
@@ -222,7 +223,35 @@ impl State {
         } else if schedule.expectation().is_some_and(|expected| expected.since.plus(expected.within_ms) < now) {
             Health::Overdue
         } else {
-            Health::Ok
+            self.blocking_run(schedule).map_or(Health::Ok, Health::Blocked)
+        }
+    }
+
+    /// The live run without a timeout behind which the schedule has skipped its newest runs.
+    fn blocking_run(&self, schedule: &Schedule) -> Option<Run> {
+        // A manual run also starts beside a live one, so it does not interrupt the row of skipped runs.
+        let due = schedule.runs.iter().rev().filter(|run| run.at.0.is_multiple_of(60_000));
+        let mut skipped =
+            due.filter(|run| run.result != RunResult::Missed).take_while(|run| run.result == RunResult::Overlapped);
+        let first_skipped = skipped.nth(BLOCKED_SKIPS - 1)?;
+
+        self.live_runs(schedule)
+            .into_iter()
+            .find(|run| run.at < first_skipped.at && self.lacks_timeout(&schedule.name, *run))
+    }
+
+    /// Whether a run has an unfinished job without a timeout.
+    fn lacks_timeout(&self, schedule: &str, run: Run) -> bool {
+        let is_unbounded = |job: &Job| {
+            !job.state.is_terminal()
+                && self.spec(job.id).is_some_and(|spec| timeout_ms(&spec, self.job_options(job.id)).is_none())
+        };
+
+        let id = self.newest_of_run(schedule, run);
+        if run.result == RunResult::Pipeline {
+            self.pipeline_jobs(PipelineId(id), None).take(MAX_TASKS_SEARCHED as usize).any(is_unbounded)
+        } else {
+            self.job(JobId(id)).is_some_and(is_unbounded)
         }
     }
 
