@@ -125,6 +125,7 @@ wait_for "the value in job exec" exec_has_value
 hodei job cancel "$job" > /dev/null
 hodei token create --role user --name ana > /dev/null
 hodei secret link hers vault 'kv/data/db#password' --for ana > /dev/null
+hodei secret deny hers role:admin > /dev/null
 expect_in "another user's secret" "may not use" "$(submit hers 2>&1 || true)"
 vault kv put kv/cloud key=cloud-key registry=ci:registry-password > /dev/null
 expect "warnings" "" "$(link cloud 'kv/data/cloud#key')$(link registry/registry.invalid 'kv/data/cloud#registry')"

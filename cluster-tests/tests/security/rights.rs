@@ -76,7 +76,7 @@ async fn a_user_gets_neither_the_secret_nor_the_work_of_another() {
     // The secret is denied between the submission and the start.
     let held = ana.ok(&["-o", "quiet", "job", "submit", "--hold", "--secret", "db=DB", "--", "true"]).await;
     admin.ok(&["user", "rename", "ana", "anna"]).await;
-    assert_eq!(admin.ok(&["secret", "deny", "db", "ana"]).await, "secret db is for nobody");
+    assert_eq!(admin.ok(&["secret", "deny", "db", "ana"]).await, "secret db is for role:admin");
     ana.ok(&["job", "release", &held]).await;
     cluster.wait_state(&held, "Failed").await;
     let failed = admin.json(&["job", "get", &held]).await;

@@ -28,7 +28,7 @@ pub struct WorkerSpec {
     pub pull: PullPolicy,
     /// The credential for the image's registry.
     pub credential: Option<Credential>,
-    /// The containers that run beside the worker. They have its pull policy and its CPU limit.
+    /// The containers that run beside the worker. They have its CPU limit.
     pub services: Vec<ServiceSpec>,
     /// What the worker's jobs may use in total.
     pub size: Size,
@@ -63,6 +63,7 @@ pub struct ServiceSpec {
     /// A host name, which resolves to 127.0.0.1 in the worker.
     pub name: String,
     pub image: String,
+    pub pull: PullPolicy,
     /// The credential for the image's registry.
     pub credential: Option<Credential>,
     /// The worker's agent enrolls when this port accepts connections.
@@ -97,6 +98,9 @@ pub enum PullPolicy {
     Auto,
     /// Pull for every worker.
     Always,
+    /// Pull for every worker, because the engine's copy may have needed a credential that this worker lacks. Docker
+    /// still uses an image that was built on the engine; other providers treat this as [`Self::Always`].
+    Anonymous,
     /// The engine must already have the image.
     Never,
 }

@@ -7,6 +7,7 @@
 mod agreement;
 mod bill;
 mod contention;
+mod registries;
 
 use std::collections::BTreeMap;
 

@@ -177,7 +177,6 @@ fn changed_item(key: &RowKey) -> ChangedItem {
         | RowKey::RunOutputs(_)
         | RowKey::User(_)
         | RowKey::UserName(_)
-        | RowKey::SecretUsers(_)
         | RowKey::Profile(_)
         | RowKey::Notification(_)
         | RowKey::NotificationCounters
@@ -194,7 +193,9 @@ fn changed_item(key: &RowKey) -> ChangedItem {
         | RowKey::Usage(..)
         | RowKey::Template(_)
         | RowKey::TemplateVersion(..) => ChangedItem::Nothing,
-        RowKey::Limit(_) | RowKey::Pipeline(_) | RowKey::Rights | RowKey::Team(_) => ChangedItem::Queue,
+        RowKey::Limit(_) | RowKey::Pipeline(_) | RowKey::Rights | RowKey::Team(_) | RowKey::SecretUsers(_) => {
+            ChangedItem::Queue
+        }
         RowKey::Schedule(_) | RowKey::ScheduledWork(_) | RowKey::OpenRun(..) => ChangedItem::Schedules,
         RowKey::Secret(_) | RowKey::SecretsKey(_) => ChangedItem::Secrets,
         RowKey::Events(..) => ChangedItem::Events,

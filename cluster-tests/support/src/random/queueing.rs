@@ -71,7 +71,9 @@ impl Dice {
                 ADMIN,
                 Command::SetPriority(SetPriority { job, priority: i32::from(self.c % 5), extensions: extensions() }),
             ),
-            10 if self.a > 149 => (ADMIN, Command::PinSelector { selector: job.to_string(), extensions: extensions() }),
+            10 if self.a > 149 => {
+                (ADMIN, Command::PinSelector { selector: job.to_string(), extensions: Extensions::default() })
+            }
             10 => (node, Command::FailJobs { jobs: vec![job], message: String::new(), extensions: late() }),
             11 | 12 => {
                 let expectation =

@@ -6,6 +6,7 @@ use hodei_state::{
     command::CreatePipeline,
     extensions::{Extensions, Field, Fields},
     ids::{Caller, UserId},
+    secret::{ADMINISTRATORS, ADMINISTRATORS_NAME},
     team::{PREFIX, Team, check_team_name},
 };
 
@@ -59,7 +60,12 @@ pub fn with_team<F: Fields>(
 
 /// The users who may use a secret; `None` if all users may.
 pub fn of_secret(state: &State, secret: &str) -> Option<v1::SecretUsers> {
-    let users = state.secret_users(secret)?.iter().map(|id| user(state, *id));
+    let users = state.secret_users(secret)?.iter().map(|id| match *id {
+        ADMINISTRATORS => {
+            v1::Identity { id: id.to_string(), name: ADMINISTRATORS_NAME.to_owned(), ..Default::default() }
+        }
+        id => user(state, id),
+    });
     Some(v1::SecretUsers { users: users.collect() })
 }
 

@@ -109,9 +109,7 @@ pub struct UserToken {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterSettings {
-    /// Who may change a job, pipeline, schedule or template: `shared` (every user) or `owners` (its owner and
-    /// administrators). `private` is `owners`, and only the owner, the team and administrators read commands, output
-    /// and files.
+    /// `private`: only a job's owner, its team and administrators read or change it. `owners`: every user may read it.
     #[schema(example = "owners")]
     rights: String,
 }
@@ -125,7 +123,7 @@ pub struct SecretUsersChange {
     name: String,
     #[schema(inline)]
     change: ChangeKind,
-    /// Names or ids of users, or `team:NAME`.
+    /// Names or ids of users, `team:NAME`, or `role:admin` for all administrators.
     #[serde(default)]
     users: Vec<String>,
 }

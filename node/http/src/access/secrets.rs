@@ -28,7 +28,7 @@ pub struct NewSecretLink {
     /// The location of the value in the source.
     #[schema(example = "kv/data/db#password")]
     reference: String,
-    /// Restricts the secret to these users (names or ids). If empty, access is unchanged.
+    /// Further users who may use the secret: names, ids or `team:NAME`. A new secret is for the administrators.
     #[serde(default)]
     users: Vec<String>,
     /// Replace a value or a link that works, even if this link is known to fail.

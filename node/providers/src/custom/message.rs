@@ -153,7 +153,7 @@ impl<'a> Subject<'a> {
             image: &spec.image,
             pull: match spec.pull {
                 PullPolicy::Missing | PullPolicy::Auto => "missing",
-                PullPolicy::Always => "always",
+                PullPolicy::Always | PullPolicy::Anonymous => "always",
                 PullPolicy::Never => "never",
             },
             registry: credential

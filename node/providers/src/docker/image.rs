@@ -50,6 +50,7 @@ pub(super) async fn ensure(
     check_image(source.name).map_err(|expected| missing(&format!("expected {expected}")))?;
 
     let cached = if source.pull == PullPolicy::Always { None } else { client.image(source.name).await? };
+    let cached = cached.filter(|copy| source.pull != PullPolicy::Anonymous || origin::was_never_pulled(copy));
     let mut pull_error = None;
     let image = match cached {
         Some(copy) if source.pull == PullPolicy::Auto && split(source.name).1 == "latest" => {

@@ -9,7 +9,10 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use bollard::{auth::DockerCredentials, models::ImageInspect};
+use bollard::{
+    auth::DockerCredentials,
+    models::{Identity, ImageInspect},
+};
 
 use super::client::{CALL_TIMEOUT, Client};
 use crate::Failure;
@@ -57,6 +60,15 @@ pub(super) async fn is_from_registry(
     }
 }
 
+/// Whether the engine can tell that the image has come from no registry, under any name.
+pub(super) fn was_never_pulled(image: &ImageInspect) -> bool {
+    let is_only_built = |identity: &Identity| {
+        identity.pull.as_ref().is_none_or(Vec::is_empty)
+            && identity.build.as_ref().is_some_and(|builds| !builds.is_empty())
+    };
+    image.repo_digests.as_ref().is_none_or(Vec::is_empty) || image.identity.as_ref().is_some_and(is_only_built)
+}
+
 fn engine_reports_pull(image: &ImageInspect, repository: &str) -> bool {
     let Some(digest) = repository_digest(image, repository) else { return false };
     let is_in_classic_store = image.id.as_deref() != Some(digest);
@@ -78,6 +90,20 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn an_image_of_unknown_origin_counts_as_pulled() {
+        let digests = ["other@sha256:2"];
+        for (image, expected) in [
+            (json!({"RepoDigests": []}), true),
+            (json!({"RepoDigests": digests}), false),
+            (json!({"RepoDigests": digests, "Identity": {}}), false),
+            (json!({"RepoDigests": digests, "Identity": {"Build": [{}]}}), true),
+            (json!({"RepoDigests": digests, "Identity": {"Build": [{}], "Pull": [{}]}}), false),
+        ] {
+            assert_eq!(was_never_pulled(&serde_json::from_value(image.clone()).unwrap()), expected, "{image}");
+        }
+    }
 
     #[test]
     fn only_a_copy_from_the_same_repository_may_be_replaced() {

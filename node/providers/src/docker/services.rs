@@ -26,7 +26,7 @@ pub(super) fn container_name(worker: &str, service: &str) -> String {
 /// Pulls the services' images as the pull policy requires.
 pub(super) async fn ensure_images(client: &Client, spec: &WorkerSpec, steps: OnCreateStep<'_>) -> Result<(), Failure> {
     for service in &spec.services {
-        let source = ImageSource { name: &service.image, pull: spec.pull, credential: service.credential.as_ref() };
+        let source = ImageSource { name: &service.image, pull: service.pull, credential: service.credential.as_ref() };
         image::ensure(client, source, steps).await.map_err(|failure| attribute(&service.name, failure))?;
     }
     Ok(())

@@ -126,7 +126,7 @@ fn sidecar(settings: &Settings, spec: &WorkerSpec, service: &ServiceSpec) -> Val
         "name": format!("{SERVICE_PREFIX}{}", service.name),
         "restartPolicy": "Always",
         "image": service.image,
-        "imagePullPolicy": pull_policy(spec.pull),
+        "imagePullPolicy": pull_policy(service.pull),
         "args": service.command.iter().map(|text| escape(text)).collect::<Vec<_>>(),
         "env": variables.collect::<Vec<_>>(),
         "resources": {"requests": amounts(reserved_cpu_millis), "limits": amounts(spec.size.cpu_millis)},
@@ -137,7 +137,7 @@ fn sidecar(settings: &Settings, spec: &WorkerSpec, service: &ServiceSpec) -> Val
 fn pull_policy(pull: PullPolicy) -> &'static str {
     match pull {
         PullPolicy::Missing | PullPolicy::Auto => "IfNotPresent",
-        PullPolicy::Always => "Always",
+        PullPolicy::Always | PullPolicy::Anonymous => "Always",
         PullPolicy::Never => "Never",
     }
 }

@@ -256,6 +256,10 @@ pub async fn bad_images_are_named_soon(bench: &dyn Bench) {
     let made = provider.create(&right, &|step| steps.lock().expect("no test has failed").push(step)).await;
     assert_eq!(progress(&steps), [CreateStep::Pulling, CreateStep::Created, CreateStep::Started]);
     provider.destroy(&made.expect("the password is right").id).await.expect("it can be removed");
+
+    let anonymous = WorkerSpec { image: private, pull: PullPolicy::Anonymous, ..spec(bench, "w7", "exec sleep 1000") };
+    let failure = provider.create(&anonymous, &quietly).await.expect_err("the engine's copy needs the password too");
+    assert_eq!(failure.kind, FailureKind::ImageDenied, "{failure}");
 }
 
 /// Each call says so if the engine is dead.

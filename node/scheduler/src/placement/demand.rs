@@ -16,7 +16,7 @@ use hodei_state::{
     pipeline::JobOptions,
     provider::{Pool, with_default_size},
     registry::{Capacity, Worker},
-    service::{Containers, Service},
+    service::{AnonymousPulls, Containers, Service},
     spec::{Constraint, JobSpec},
     tenancy::{Restriction, Tenancy, Tenant},
 };
@@ -27,6 +27,7 @@ pub(crate) struct Demand {
     /// The timeout that its limits give the job, if its spec has none.
     pub(crate) default_timeout_ms: Option<u64>,
     pub(crate) services: Vec<Service>,
+    pub(crate) anonymous: AnonymousPulls,
     pub(crate) footprint: Footprint,
     /// Set if the job needs only a fraction of the GPU in its footprint.
     pub(crate) gpu_share: Option<GpuShare>,
@@ -176,7 +177,8 @@ pub(crate) struct DemandKey {
 }
 
 pub(crate) fn key_of(state: &State, job: &Job, class: JobClass, duration_ms: Option<u64>) -> DemandKey {
-    let owner_matters = state.separates_owners() || state.charged_team_of(job.id).is_some();
+    let owner_matters =
+        state.separates_owners() || state.has_restricted_secrets() || state.charged_team_of(job.id).is_some();
     DemandKey { fit: fit_of(class), owner: owner_matters.then_some(job.owner), duration_ms }
 }
 
@@ -189,6 +191,7 @@ impl Demand {
         Some(Self {
             footprint: Footprint::of(&spec, state.job_options(job.id)),
             gpu_share: state.gpu_share(job),
+            anonymous: state.anonymous_pulls(Some(job.owner), &spec, state.services(job.id)),
             spec,
             default_timeout_ms: state.job_options(job.id).and_then(JobOptions::default_timeout),
             services: state.services(job.id).to_vec(),
@@ -201,7 +204,7 @@ impl Demand {
     }
 
     pub(crate) fn containers(&self) -> Containers<'_> {
-        Containers { image: fit::image(&self.spec), services: &self.services }
+        Containers { image: fit::image(&self.spec), services: &self.services, anonymous: self.anonymous }
     }
 
     /// The minimum capacity that a worker must offer.
@@ -264,6 +267,9 @@ impl Demand {
     fn restriction(&self, worker: &Worker, purpose: &Purpose<'_>, tenancy: &Tenancy) -> Option<Restriction> {
         if let Some(restriction) = tenancy.restriction(&self.tenant) {
             return Some(restriction);
+        }
+        if purpose.containers.anonymous != self.anonymous {
+            return Some(Restriction::OtherOwner);
         }
         if purpose.on_request.is_some_and(|pool| !fit::names_pool(&self.spec, pool)) {
             return Some(Restriction::OnRequest);

@@ -9,7 +9,6 @@ use hodei_state::{
     State,
     command::{Command, SaveServiceOutput},
     extensions::Extensions,
-    fit,
     ids::{JobId, WorkerId},
     outcome::Outcome,
     service::Service,
@@ -152,10 +151,8 @@ fn concerned_jobs(state: &State, worker: WorkerId) -> Vec<JobId> {
 
     let queue = &state.indexes().queue;
     let job_at = |position| state.queued_job(position).map(|job| job.id);
-    let has_containers = |job: JobId| {
-        state.services(job) == containers.services
-            && state.spec(job).is_some_and(|spec| fit::image(&spec) == containers.image)
-    };
+    let has_containers =
+        |job: JobId| state.spec(job).is_some_and(|spec| state.job_containers(job, &spec) == containers);
     let classes = queue.heads().take(MAX_CLASSES).filter(|(head, _)| job_at(*head).is_some_and(has_containers));
     classes.flat_map(|(_, class)| queue.of_class(class)).filter_map(job_at).take(SaveServiceOutput::MAX_JOBS).collect()
 }

@@ -10,7 +10,7 @@ use hodei_scheduler::pools;
 use hodei_state::{
     State,
     provider::{Pool, ProvisionedWorker, Pull},
-    service::{Service, total_memory_mb},
+    service::{Containers, total_memory_mb},
 };
 
 use super::{Provisioner, addresses, agents::Installed, engines, size};
@@ -44,8 +44,8 @@ impl Provisioner {
             return Err(refused(format!("the pool {} has no image of its own", pool.name)));
         }
         let image = image.unwrap_or_default();
-        let credential = self.credential(state, &image).await?;
-        let services = state.worker_services(provisioned.id);
+        let containers @ Containers { services, anonymous, .. } = state.containers(provisioned);
+        let (pull, credential) = self.pull_settings(state, pool, &image, anonymous.has_image()).await?;
 
         let asked = pools::min_requested(state, provisioned);
         let machine = size::beside_services(engine.capabilities().await?, total_memory_mb(services))?;
@@ -61,14 +61,9 @@ impl Provisioner {
         let mut spec = WorkerSpec {
             worker: provisioned.id.to_string(),
             image,
-            pull: match pool.pull {
-                Pull::Missing if pool.auto_pull().is_some() => PullPolicy::Auto,
-                Pull::Missing => PullPolicy::Missing,
-                Pull::Always => PullPolicy::Always,
-                Pull::Never => PullPolicy::Never,
-            },
+            pull,
             credential,
-            services: self.service_specs(state, services).await?,
+            services: self.service_specs(state, pool, containers).await?,
             size,
             min_size: size::min_free(&size, &asked, &pool.size),
             gpu_indexes: Vec::new(),
@@ -90,13 +85,21 @@ impl Provisioner {
         Ok(spec)
     }
 
-    async fn service_specs(&self, state: &State, services: &[Service]) -> Result<Vec<ServiceSpec>, Failure> {
+    async fn service_specs(
+        &self,
+        state: &State,
+        pool: &Pool,
+        containers: Containers<'_>,
+    ) -> Result<Vec<ServiceSpec>, Failure> {
         let mut specs = Vec::new();
-        for service in services {
+        for (index, service) in containers.services.iter().enumerate() {
+            let (pull, credential) =
+                self.pull_settings(state, pool, &service.image, containers.anonymous.has_service(index)).await?;
             specs.push(ServiceSpec {
                 name: service.name.clone(),
                 image: service.image.clone(),
-                credential: self.credential(state, &service.image).await?,
+                pull,
+                credential,
                 port: service.port,
                 environment: service.env.clone(),
                 command: service.command.clone(),
@@ -131,6 +134,29 @@ impl Provisioner {
         spec.machine.agent = path;
         spec.machine.bootstrap = script;
         Ok(())
+    }
+
+    /// When to pull an image, and with which credential.
+    async fn pull_settings(
+        &self,
+        state: &State,
+        pool: &Pool,
+        image: &str,
+        is_anonymous: bool,
+    ) -> Result<(PullPolicy, Option<Credential>), Failure> {
+        let policy = match pool.pull {
+            Pull::Never if is_anonymous => {
+                let message =
+                    format!("{image}: the job's owner may not use the registry's secret, and the pool never pulls");
+                return Err(Failure::new(FailureKind::ImageDenied, message));
+            }
+            _ if is_anonymous => return Ok((PullPolicy::Anonymous, None)),
+            Pull::Missing if pool.auto_pull().is_some() => PullPolicy::Auto,
+            Pull::Missing => PullPolicy::Missing,
+            Pull::Always => PullPolicy::Always,
+            Pull::Never => PullPolicy::Never,
+        };
+        Ok((policy, self.credential(state, image).await?))
     }
 
     /// The user and password for the image's registry, if the cluster has a secret for its host.

@@ -25,7 +25,8 @@ pub enum AccessCommand {
         name: String,
         extensions: Extensions,
     },
-    /// Stores a secret, and atomically replaces the list of users whose jobs may use it.
+    /// Stores a secret, and atomically gives it to more users, or to nobody if `users` is empty. Below
+    /// [`crate::secret::ADMINISTRATORS_LEVEL`], `users` always replaces the secret's users.
     PutRestrictedSecret {
         put: PutSecret,
         users: Vec<UserId>,

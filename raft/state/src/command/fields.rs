@@ -22,7 +22,7 @@ use crate::{
         limit::{Measure, QueueOptions},
         notification::NotifyOn,
         provider::{Pool, ProvisionedWorker},
-        service::Service,
+        service::{AnonymousPulls, Service},
     },
 };
 
@@ -105,6 +105,7 @@ command_fields! {
     OrderWorker in OrderWorker(command) => command.extensions, OrderWorker {
         /// The services that run beside the worker, which then runs only one job.
         1, level 8, pub SERVICES: Vec<Service>;
+        2, level 9, pub ANONYMOUS_PULLS: AnonymousPulls;
     };
     CreatePipeline in CreatePipeline(command) => command.extensions, CreatePipeline {
         /// The pipeline has a file, so its jobs start only after all of them are submitted. The value is the pipeline
@@ -261,6 +262,10 @@ command_fields! {
         /// ([`crate::clock_step`]).
         1, level 6, pub STEP_TO: Millis;
     };
+    PinSelector in PinSelector { extensions, .. } => extensions, Command {
+        /// For [`Command::PinSelector`]: the idempotency key that the request claims.
+        1, level 9, pub IDEMPOTENCY_KEY: String;
+    };
     Pool in PutPool(command) => command.extensions;
     ProvisionedWorker in WorkerProgress { extensions, .. } => extensions;
 }
@@ -301,6 +306,8 @@ pub enum WorkerExited {}
 pub enum ReleaseWorker {}
 #[derive(Clone, PartialEq, Eq)]
 pub enum ReachTime {}
+#[derive(Clone, PartialEq, Eq)]
+pub enum PinSelector {}
 
 // Asserts that these types have no extension fields. Commands embed them whole, so such a field would not count towards
 // the command's feature level. Add the field to the command instead.

@@ -537,7 +537,7 @@ pub enum Command {
     /// Needs feature level 9.
     PinSelector {
         selector: String,
-        extensions: Extensions,
+        extensions: Extensions<fields::PinSelector>,
     },
 }
 

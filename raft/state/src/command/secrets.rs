@@ -36,7 +36,7 @@ pub struct LinkSecret {
     /// As in [`crate::secret_link::SecretLink`].
     pub source: String,
     pub reference: String,
-    /// Restricts the secret to these users. `None` leaves its users unchanged.
+    /// As in [`super::AccessCommand::PutRestrictedSecret`]. `None` leaves the secret's users unchanged.
     pub users: Option<Vec<UserId>>,
     pub extensions: Extensions,
 }

@@ -1,18 +1,21 @@
 //! Secrets for some users.
 
 use hodei_state::{
-    command::{AccessCommand, Command, PutSecret, SubmitWithOptions, UsersChange},
+    command::{AccessCommand, Command, LinkSecret, NodeHello, PutSecret, SubmitWithOptions, UsersChange},
     extensions::Extensions,
-    ids::{JobId, SecretId, UserId},
+    ids::{Caller, JobId, SecretId, UserId},
     outcome::{Outcome, Refusal},
     score::Choice,
+    secret::{ADMINISTRATORS, ADMINISTRATORS_LEVEL},
     service::Service,
     spec::{Extras, JobSpec, SecretRef},
 };
 
 use super::{
-    ADMIN, ANA, ANA_ID, BOB, BOB_ID, NODE, array, cancel, denial, outcome, plain, start, submission, submit, team,
+    ADMIN, ANA, ANA_ID, BOB, BOB_ID, NODE, array, cancel, denial, enrol, invite, outcome, plain, start, submission,
+    submit, team,
 };
+use crate::world::World;
 
 fn put(id: u128, name: &str, users: Option<&[UserId]>) -> Command {
     let put = PutSecret { secret: SecretId(id), name: name.to_owned(), key: [1; 8], sealed: vec![1; 40] };
@@ -39,7 +42,8 @@ fn with_secret() -> JobSpec {
 #[test]
 fn no_command_brings_a_secret_to_another_user() {
     let mut world = team();
-    world.apply(ADMIN, put(1, "db", Some(&[ANA_ID])));
+    world.apply(ADMIN, put(1, "db", None));
+    world.apply(ADMIN, change(UsersChange::Only(vec![ANA_ID])));
     world.apply(ANA, submit(submission(1, with_secret())));
     world.apply(ANA, cancel(1));
     for (user, job) in [(ANA, 2), (BOB, 3)] {
@@ -64,53 +68,101 @@ fn no_command_brings_a_secret_to_another_user() {
     assert_eq!(denial(&world, ANA, &start(3, Some(with_secret()))), refused);
 }
 
-#[test]
-fn restricted_credentials_pull_no_image_for_another_user() {
-    let mut world = team();
-    world.apply(ADMIN, put(1, "registry/example.com_5000", Some(&[ANA_ID])));
-    let job = |image: &str| submit(submission(1, with(Extras { image: Some(image.to_owned()), ..Extras::default() })));
-    assert_eq!(denial(&world, ANA, &job("example.com:5000/app")), None);
-    assert!(denial(&world, BOB, &job("example.com:5000/app")).is_some());
-    assert_eq!(denial(&world, BOB, &job("library/debian:12")), None);
+fn team_at(level: u32) -> World {
+    let mut world = World::at_level(level, []);
+    for (token, name) in [(0xa0, "ana"), (0xb0, "bob")] {
+        world.apply(ADMIN, invite(token, name));
+        world.apply(NODE, enrol(token));
+    }
+    world
 }
 
 #[test]
-fn restricted_credentials_pull_no_service_for_another_user() {
-    let mut world = team();
-    world.apply(ADMIN, put(1, "registry/example.com", Some(&[ANA_ID])));
-    let image = "example.com/db".to_owned();
-    let services = [Service { name: "db".to_owned(), image, port: 1, memory_mb: 64, ..Service::default() }];
-    let job = |id| {
-        let extensions = Extensions::default().with(SubmitWithOptions::SERVICES, &services.to_vec());
-        submit(SubmitWithOptions { extensions, ..submission(id, plain()) })
+fn a_new_secret_is_for_the_administrators() {
+    let link = |users| {
+        let (source, reference) = ("vault".to_owned(), "kv/db#key".to_owned());
+        let link = LinkSecret {
+            secret: SecretId(1),
+            name: "db".to_owned(),
+            source,
+            reference,
+            users,
+            extensions: Extensions::default(),
+        };
+        Command::LinkSecret(Box::new(link))
     };
-    world.apply(ANA, job(1));
-    world.apply(ANA, cancel(1));
+    let later_admin = Caller::Admin(UserId(0xc0));
 
-    for command in [job(9), Command::RetryJob { job: JobId(9), of: JobId(1) }] {
-        assert!(matches!(outcome(&world, ANA, &command), Outcome::Submitted { .. }), "{command:?}");
-        assert_eq!(denial(&world, BOB, &command), Some("bob may not use the secret registry/example.com".to_owned()));
+    for (command, expected) in [
+        (put(1, "db", None), [true, true, false, false]),
+        (link(None), [true, true, false, false]),
+        (put(1, "db", Some(&[ANA_ID])), [true, true, true, false]),
+        (link(Some(vec![ANA_ID])), [true, true, true, false]),
+        (put(1, "db", Some(&[])), [false; 4]),
+    ] {
+        let mut world = team_at(ADMINISTRATORS_LEVEL);
+        world.apply(ADMIN, command.clone());
+        let is_allowed = |user| world.state.check_secret_users(&with_secret(), &[], user).is_ok();
+        assert_eq!([ADMIN, later_admin, ANA, BOB].map(is_allowed), expected, "{command:?}");
+    }
+}
+
+#[test]
+fn a_secret_from_before_the_upgrade_stays_for_everybody() {
+    let mut world = team_at(ADMINISTRATORS_LEVEL - 1);
+    world.apply(ADMIN, put(1, "db", None));
+
+    let (address, version) = ("a:1".to_owned(), String::new());
+    let hello = NodeHello { node: 1, address, start_counter: 9, version, feature_level: ADMINISTRATORS_LEVEL };
+    world.apply(NODE, Command::NodeHello(hello));
+    world.apply(ADMIN, Command::SetFeatureLevel { level: ADMINISTRATORS_LEVEL });
+    world.apply(ADMIN, put(2, "db", None));
+    assert_eq!(world.state.secret_users("db"), None);
+}
+
+#[test]
+fn only_an_older_cluster_refuses_the_images_of_a_restricted_registry() {
+    let image = "example.com:5000/app".to_owned();
+    let services =
+        vec![Service { name: "db".to_owned(), image: image.clone(), port: 1, memory_mb: 64, ..Service::default() }];
+    let extensions = Extensions::default().with(SubmitWithOptions::SERVICES, &services);
+    let with_service = submit(SubmitWithOptions { extensions, ..submission(1, plain()) });
+    let with_image = submit(submission(1, with(Extras { image: Some(image), ..Extras::default() })));
+
+    for (level, is_refused) in [(ADMINISTRATORS_LEVEL - 1, true), (ADMINISTRATORS_LEVEL, false)] {
+        let mut world = team_at(level);
+        world.apply(ADMIN, put(1, "registry/example.com_5000", Some(&[ANA_ID])));
+        for job in [&with_image, &with_service] {
+            assert_eq!(denial(&world, ANA, job), None);
+            assert_eq!(denial(&world, BOB, job).is_some(), is_refused, "level {level}");
+        }
     }
 }
 
 #[test]
 fn only_an_explicit_command_opens_a_secret_to_everybody() {
-    let mut world = team();
+    let mut world = team_at(ADMINISTRATORS_LEVEL);
     let mut users_after = |command: Command| {
         world.apply(ADMIN, command);
         world.state.secret_users("db").map(<[UserId]>::to_vec)
     };
-    assert_eq!(users_after(put(1, "db", Some(&[BOB_ID, ANA_ID, BOB_ID]))), Some(vec![ANA_ID, BOB_ID]));
-    assert_eq!(users_after(change(UsersChange::Deny(vec![BOB_ID]))), Some(vec![ANA_ID]));
+    assert_eq!(users_after(put(1, "db", Some(&[BOB_ID, ANA_ID, BOB_ID]))), Some(vec![ADMINISTRATORS, ANA_ID, BOB_ID]));
+    assert_eq!(users_after(change(UsersChange::Deny(vec![BOB_ID, ADMINISTRATORS]))), Some(vec![ANA_ID]));
     assert_eq!(users_after(put(1, "db", Some(&[BOB_ID, ANA_ID, BOB_ID]))), Some(vec![ANA_ID]), "a repetition");
     assert_eq!(users_after(put(2, "db", None)), Some(vec![ANA_ID]));
     assert_eq!(users_after(change(UsersChange::Deny(vec![ANA_ID]))), Some(vec![]));
     assert_eq!(users_after(change(UsersChange::Allow(vec![BOB_ID]))), Some(vec![BOB_ID]));
     assert_eq!(users_after(change(UsersChange::Everybody)), None);
     assert_eq!(users_after(change(UsersChange::Only(vec![ANA_ID]))), Some(vec![ANA_ID]));
-    assert_eq!(users_after(Command::RemoveSecret { secret: SecretId(2) }), None);
+    assert_eq!(users_after(put(5, "db", Some(&[BOB_ID]))), Some(vec![ANA_ID, BOB_ID]));
+    assert_eq!(
+        users_after(change(UsersChange::Allow(vec![ADMINISTRATORS]))),
+        Some(vec![ADMINISTRATORS, ANA_ID, BOB_ID])
+    );
+    assert_eq!(users_after(Command::RemoveSecret { secret: SecretId(5) }), None);
 
     world.apply(ADMIN, put(3, "db", None));
+    world.apply(ADMIN, change(UsersChange::Everybody));
     for of_open_secret in [UsersChange::Allow(vec![ANA_ID]), UsersChange::Deny(vec![ANA_ID])] {
         assert!(matches!(outcome(&world, ADMIN, &change(of_open_secret)), Outcome::Refused(Refusal::Invalid { .. })));
     }
@@ -143,6 +195,7 @@ fn an_attempt_of_a_user_who_was_denied_or_revoked_meanwhile_gets_no_secret() {
 fn an_attempt_of_a_revoked_user_gets_not_even_a_secret_for_everybody() {
     let mut world = team();
     world.apply(ADMIN, put(1, "db", None));
+    world.apply(ADMIN, change(UsersChange::Everybody));
     for (user, job) in [(ANA, 1), (BOB, 2)] {
         world.apply(user, submit(submission(job, with_secret())));
     }

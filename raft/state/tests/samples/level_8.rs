@@ -9,7 +9,7 @@ mod marks;
 mod parts;
 mod repairs;
 mod requests;
-mod services;
+pub(super) mod services;
 mod shares;
 
 use hodei_state::{

@@ -12,7 +12,7 @@ use hodei_state::{
     price::Price,
     provider::{Failure, Phase, Pool, ProviderState, ProvisionedWorker, Pull, ResolvedImage},
     registry::Capacity,
-    service::Service,
+    service::{AnonymousPulls, Service},
 };
 
 use super::{names, parse::Arguments};
@@ -99,7 +99,15 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
                 "n1",
                 want(
                     names::worker(arguments.word(0)?)?,
-                    PlannedWorker { pool, number, provider, image, services: services(arguments)?, size },
+                    PlannedWorker {
+                        pool,
+                        number,
+                        provider,
+                        image,
+                        services: services(arguments)?,
+                        anonymous: AnonymousPulls::default(),
+                        size,
+                    },
                 ),
             )
         }
@@ -264,7 +272,7 @@ pub(super) fn want(worker: WorkerId, want: PlannedWorker) -> Command {
 }
 
 pub(super) fn show_want(want: &PlannedWorker) -> String {
-    let PlannedWorker { pool, number, provider, image, services, size } = want;
+    let PlannedWorker { pool, number, provider, image, services, size, .. } = want;
     let beside: String = services.iter().map(|service| format!(" with {}={}", service.name, service.image)).collect();
     let image = image.as_deref().unwrap_or("the pool's image").to_owned() + &beside;
     let disk = if size.storage_mb > 0 { format!(", {} MB of disk", size.storage_mb) } else { String::new() };

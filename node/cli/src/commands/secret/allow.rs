@@ -3,7 +3,12 @@
 use hodei_api_types::json::{SecretUsers, UserRef};
 use hodei_proto::v1::{SetSecretUsersRequest, set_secret_users_request::Change};
 
-use crate::{Global, exit::CommandResult, output};
+use crate::{
+    Global,
+    client::Client,
+    exit::{CommandResult, Failure},
+    output,
+};
 
 /// Allow users or teams to use a restricted secret.
 #[derive(Debug, clap::Args)]
@@ -13,7 +18,7 @@ use crate::{Global, exit::CommandResult, output};
 pub struct Allow {
     /// The secret's name
     name: String,
-    /// Names or ids of users, or team:NAME for the members of a team
+    /// Names or ids of users, team:NAME for the members of a team, or role:admin for all administrators
     #[arg(value_name = "USER", required_unless_present = "everybody")]
     users: Vec<String>,
     /// Deny all other users; this also restricts a secret that is for everybody
@@ -32,7 +37,7 @@ pub struct Allow {
 pub struct Deny {
     /// The secret's name
     name: String,
-    /// Names or ids of users, or team:NAME for the members of a team
+    /// Names or ids of users, team:NAME for the members of a team, or role:admin for all administrators
     #[arg(value_name = "USER", required_unless_present = "everybody")]
     users: Vec<String>,
     /// Give the secret to no job; providers can still use it
@@ -55,6 +60,12 @@ impl Deny {
     pub async fn run(self, global: &Global) -> CommandResult {
         set(global, self.name, if self.everybody { Change::Only } else { Change::Deny }, self.users).await
     }
+}
+
+/// Lifts the restriction of a secret that was just stored.
+pub(super) async fn allow_everybody(client: &Client, name: &str) -> Result<(), Failure> {
+    let request = SetSecretUsersRequest { name: name.to_owned(), change: Change::Everybody.into(), users: Vec::new() };
+    client.write(&request).await.map(drop)
 }
 
 async fn set(global: &Global, name: String, change: Change, users: Vec<String>) -> CommandResult {

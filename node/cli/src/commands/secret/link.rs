@@ -23,9 +23,12 @@ pub struct Args {
     source: String,
     /// The secret's location in the source; for Vault: PATH#KEY
     reference: String,
-    /// Only this user's jobs may use the secret; can be repeated
+    /// Also allow this user or team:NAME; may be repeated. A new secret is for the administrators, and an existing one keeps its users
     #[arg(long = "for", value_name = "USER")]
     users: Vec<String>,
+    /// Allow all users
+    #[arg(long, conflicts_with = "users")]
+    everybody: bool,
     /// Replace a value or a link that works, even if this link is known to fail
     #[arg(long)]
     force: bool,
@@ -33,14 +36,18 @@ pub struct Args {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let Self { name, source, reference, users, force } = self;
+        let Self { name, source, reference, users, everybody, force } = self;
         let valid = validate::secret_name(&name, "NAME").and_then(|()| secret_link::validate(&source, &reference));
         valid.map_err(|error| Failure::bad_input(error.to_string()))?;
 
         let text = format!("secret {name} is linked to {reference} in {source}");
         let link = Some(SecretLink { source, reference });
         let request = LinkSecretRequest { id: Uuid::now_v7().to_string(), name: name.clone(), link, users, force };
-        let answer = global.client()?.write(&request).await?;
+        let client = global.client()?;
+        let answer = client.write(&request).await?;
+        if everybody {
+            super::allow::allow_everybody(&client, &name).await?;
+        }
 
         output::warn(&answer.warnings);
         output::print_value(

@@ -26,9 +26,12 @@ pub struct Args {
     /// File with the value, 1 byte to 64 KiB of UTF-8
     #[arg(short, long, value_name = "FILE", default_value = "-")]
     file: PathBuf,
-    /// Restrict the secret to this user or team:NAME; may be repeated. By default, a new secret is unrestricted, and an existing one keeps its users
+    /// Also allow this user or team:NAME; may be repeated. A new secret is for the administrators, and an existing one keeps its users
     #[arg(long = "for", value_name = "USER")]
     users: Vec<String>,
+    /// Allow all users
+    #[arg(long, conflicts_with = "users")]
+    everybody: bool,
 }
 
 impl Args {
@@ -48,6 +51,9 @@ impl Args {
         } else {
             client.write(&PutRestrictedSecretRequest { secret: Some(secret), users: self.users }).await?
         };
+        if self.everybody {
+            super::allow::allow_everybody(&client, &self.name).await?;
+        }
 
         let put = PutSecret { name: self.name, version: answer.version };
         let text = format!("secret {} has version {} now", put.name, put.version);

@@ -75,6 +75,7 @@ impl Subject<'_> {
                 default_timeout_ms: None,
                 spec: spec.clone(),
                 services: services.to_vec(),
+                anonymous: state.anonymous_pulls(owner, spec, services),
                 footprint: Footprint { is_exclusive, ..Footprint::of(spec, None) },
                 gpu_share: None,
                 max_worker_size: MaxWorkerSize::default(),

@@ -8,7 +8,7 @@ use hodei_state::{
     index::shared_gpus::SharedGpus,
     provider::{Pool, ProvisionedWorker},
     registry::{Capacity, Worker, WorkerState},
-    service::{Containers, Service},
+    service::{AnonymousPulls, Containers, Service},
     tenancy::Tenancy,
 };
 
@@ -42,6 +42,7 @@ pub(super) struct AvailableWorker<'a> {
     /// The image and the services that a job must request to run on the worker.
     image: Option<String>,
     services: Vec<Service>,
+    anonymous: AnonymousPulls,
     /// The size that was ordered.
     ordered: Capacity,
     pub(super) tenancy: Tenancy,
@@ -73,6 +74,7 @@ impl<'a> AvailableWorker<'a> {
             pool,
             image,
             services: provisioned.map_or_default(|provisioned| state.worker_services(provisioned.id).to_vec()),
+            anonymous: provisioned.and_then(ProvisionedWorker::anonymous_pulls).unwrap_or_default(),
             ordered,
             tenancy,
             jobs_left,
@@ -96,6 +98,7 @@ impl<'a> AvailableWorker<'a> {
         Self {
             image: fit::image(&demand.spec).map(str::to_string),
             services: demand.services.clone(),
+            anonymous: demand.anonymous,
             ordered: offer.size,
             jobs_left: jobs_left(offer.pool.max_jobs_with(&demand.services), 0),
             ..Self::expected(state, predicted, offer.pool, None)
@@ -108,7 +111,7 @@ impl<'a> AvailableWorker<'a> {
     }
 
     pub(super) fn containers(&self) -> Containers<'_> {
-        Containers { image: self.image.as_deref(), services: &self.services }
+        Containers { image: self.image.as_deref(), services: &self.services, anonymous: self.anonymous }
     }
 
     pub(super) fn purpose(&self) -> Purpose<'_> {

@@ -40,7 +40,7 @@ use hodei_state::{
     provider::{COST_CONTROL_LEVEL, Phase, Pool, ProvisionedWorker},
     providers::counted_pool_size,
     registry::Capacity,
-    service::{Containers, Service},
+    service::{AnonymousPulls, Containers, Service},
     tenancy::Tenancy,
 };
 
@@ -77,6 +77,7 @@ pub struct PlannedWorker {
     /// The image that the worker's jobs request, or `None` for the pool's own image.
     pub image: Option<String>,
     pub services: Vec<Service>,
+    pub anonymous: AnonymousPulls,
     /// What the worker offers to jobs.
     pub size: Capacity,
 }
@@ -84,10 +85,13 @@ pub struct PlannedWorker {
 impl PlannedWorker {
     /// The command that orders the worker. `secret` is the hash of the secret with which its agent will enroll.
     pub fn into_command(self, worker: WorkerId, secret: [u8; 32]) -> Command {
-        let Self { pool, number, provider, image, services, size } = self;
+        let Self { pool, number, provider, image, services, anonymous, size } = self;
         let mut extensions = Extensions::default();
         if !services.is_empty() {
             extensions = extensions.with(OrderWorker::SERVICES, &services);
+        }
+        if let Some(anonymous) = anonymous.non_empty() {
+            extensions = extensions.with(OrderWorker::ANONYMOUS_PULLS, &anonymous);
         }
         Command::OrderWorker(Box::new(OrderWorker { worker, secret, pool, number, provider, image, size, extensions }))
     }
@@ -325,6 +329,7 @@ impl<'a> Provisioner<'a> {
             provider: provider.to_string(),
             image: containers.image.map(str::to_owned),
             services: containers.services.to_vec(),
+            anonymous: containers.anonymous,
             size,
         });
     }

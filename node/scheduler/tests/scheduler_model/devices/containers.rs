@@ -31,6 +31,7 @@ impl Container {
             provider: pool.providers[0].clone(),
             image: Some("app".to_owned()),
             services: Vec::new(),
+            anonymous: hodei_state::service::AnonymousPulls::default(),
             size: Capacity { slots: 1, gpu: gpus, ..Capacity::default() },
         };
 

@@ -4,11 +4,10 @@
 use async_recursion::async_recursion as boxed;
 use hodei_proto::v1::{GetServiceLogsRequest, GetServiceLogsResponse};
 use hodei_state::{
-    State, fit,
+    State,
     ids::JobId,
     job::JobState,
     provider::{Phase, ProvisionedWorker},
-    service::Containers,
 };
 use tonic::Status;
 
@@ -107,6 +106,6 @@ fn live_worker(state: &State, id: JobId, attempt: u32) -> Option<&ProvisionedWor
 
     state.job(id).filter(|job| job.state == JobState::Pending && attempt > job.attempt)?;
     let spec = state.spec(id)?;
-    let containers = Containers { image: fit::image(&spec), services: state.services(id) };
+    let containers = state.job_containers(id, &spec);
     state.provisioned_workers().find(|worker| worker.phase == Phase::Started && state.containers(worker) == containers)
 }

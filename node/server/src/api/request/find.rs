@@ -14,6 +14,7 @@ use hodei_state::{
     ids::{Caller, JobId, UserId},
     pipeline::Pipeline,
     registry::Worker,
+    secret::{ADMINISTRATORS, ADMINISTRATORS_NAME},
     team::{self, team_id},
 };
 use tokio::time::timeout_at;
@@ -415,6 +416,7 @@ pub fn users(state: &State, texts: &[String], field: &str) -> Result<Vec<UserId>
 
     let one = |text: &String| match text.strip_prefix(team::PREFIX) {
         Some(name) => state.check_team_exists(name).map(|()| team_id(name)).map_err(|refusal| error::refusal(&refusal)),
+        None if text == ADMINISTRATORS_NAME => Ok(ADMINISTRATORS),
         None => user(state, text, field),
     };
     texts.iter().map(one).collect()

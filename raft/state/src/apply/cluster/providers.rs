@@ -324,7 +324,10 @@ impl State {
         }
         let services = order.extensions.get(OrderWorker::SERVICES)?.unwrap_or_default();
         check_services(&services)?;
-        if !provider.serves(pool, Containers { image: order.image.as_deref(), services: &services }) {
+        let anonymous = order.extensions.get(OrderWorker::ANONYMOUS_PULLS)?;
+        if !provider
+            .serves(pool, Containers { image: order.image.as_deref(), services: &services, ..Containers::default() })
+        {
             return Err(out_of_date("the pool has no workers of this image"));
         }
         if counted_pool_size(self, pool, &order.provider) >= pool.max as usize {
@@ -377,7 +380,9 @@ impl State {
             gone_at: None,
             extensions: Extensions::default(),
         };
-        self.put_provisioned_worker(provisioned.with(ProvisionedWorker::TEAM, team.as_ref()));
+        self.put_provisioned_worker(
+            provisioned.with(ProvisionedWorker::TEAM, &team).with(ProvisionedWorker::ANONYMOUS_PULLS, &anonymous),
+        );
         self.put_worker_services(order.worker, services);
         self.emit(&Event::WorkerOrdered { worker: order.worker, pool: name });
         Ok(Outcome::Done)

@@ -12,6 +12,7 @@ use crate::{
         events::Event,
         ids::{Caller, Role, TokenId, UserId},
         outcome::{Outcome, Refusal},
+        secret::{ADMINISTRATORS, ADMINISTRATORS_LEVEL},
         team::HANDOVER_LEVEL,
     },
     state::State,
@@ -149,16 +150,28 @@ impl State {
     }
 
     fn put_restricted(&mut self, context: Context, put: &PutSecret, users: &[UserId]) -> Result {
-        self.check_users(users)?;
+        let users = self.users_after_put(&put.name, users)?;
 
         let version = |state: &Self| state.secret_named(&put.name).map(|secret| secret.id);
         let before = version(self);
         let outcome = self.put_secret(context, put)?;
         // Set the users only if a new version was stored. A repeated command must not undo a later change of the users.
         if version(self) != before {
-            self.restrict_secret(context, &put.name, users);
+            self.restrict_secret(context, &put.name, &users);
         }
         Ok(outcome)
+    }
+
+    /// The users of a secret after a put that names `added`. A secret for everybody becomes restricted like a new one.
+    pub(in crate::apply) fn users_after_put(&self, name: &str, added: &[UserId]) -> Result<Vec<UserId>> {
+        self.check_users(added)?;
+        if added.is_empty() || self.feature_level() < ADMINISTRATORS_LEVEL {
+            return Ok(added.to_vec());
+        }
+
+        let users = distinct(&[self.secret_users(name).unwrap_or(&[ADMINISTRATORS]), added].concat());
+        check_count(&users)?;
+        Ok(users)
     }
 
     fn set_secret_users(&mut self, context: Context, name: &str, change: &UsersChange) -> Result {
@@ -194,9 +207,12 @@ impl State {
     }
 
     /// Checks the users and teams to which a command grants a secret.
-    pub(in crate::apply) fn check_users(&self, users: &[UserId]) -> Result<()> {
+    fn check_users(&self, users: &[UserId]) -> Result<()> {
         check_count(users)?;
-        users.iter().filter(|id| self.team_with_id(**id).is_none()).try_for_each(|user| self.check_user_exists(*user))
+        let is_group = |id: UserId| {
+            self.team_with_id(id).is_some() || (id == ADMINISTRATORS && self.feature_level() >= ADMINISTRATORS_LEVEL)
+        };
+        users.iter().filter(|id| !is_group(**id)).try_for_each(|user| self.check_user_exists(*user))
     }
 
     /// Restricts a secret, so that only these users and teams may use it.

@@ -9,13 +9,13 @@ use crate::{
     model::{
         access::registry_secret,
         fit,
-        ids::{AttemptRef, Caller, SecretId, UserId, WorkerId},
+        ids::{AttemptRef, Caller, SecretId, WorkerId},
         job::Job,
         outcome::{Outcome, Refusal},
         request::ONCE_LEVEL,
         secret::{
-            MAX_BYTES, MAX_PAST_VERSIONS, MAX_SEAL_OVERHEAD, MAX_SECRETS, MAX_VALUE, Secret, SecretUse,
-            WITHHOLDING_LEVEL,
+            ADMINISTRATORS, ADMINISTRATORS_LEVEL, MAX_BYTES, MAX_PAST_VERSIONS, MAX_SEAL_OVERHEAD, MAX_SECRETS,
+            MAX_VALUE, Secret, SecretUse, WITHHOLDING_LEVEL,
         },
         secret_link::{self, SecretLink},
         service::Service,
@@ -67,6 +67,8 @@ impl State {
             past.push(old.id);
             past.drain(..past.len().saturating_sub(MAX_PAST_VERSIONS));
             self.delete_secret(old.id);
+        } else if self.feature_level() >= ADMINISTRATORS_LEVEL {
+            self.put_secret_users(&put.name, Some(vec![ADMINISTRATORS]));
         }
 
         let version = old.as_ref().map_or(1, |old| old.version.saturating_add(1));
@@ -116,9 +118,8 @@ impl State {
         self.check_secret_users(spec, services, owner)
     }
 
-    /// Checks that a user may use the secrets that a spec names, and the registry credentials for its image and
-    /// for `services`. This applies to administrators too. Otherwise any job that an administrator retries could read
-    /// every secret.
+    /// Checks that a user may use the secrets that a spec names. Below [`ADMINISTRATORS_LEVEL`], that includes the
+    /// registry credentials for its image and for `services`.
     ///
     /// # Errors
     /// A secret is for other users. The error names the first one.
@@ -127,16 +128,12 @@ impl State {
             return Ok(());
         }
         let images = fit::image(spec).into_iter().chain(services.iter().map(|service| service.image.as_str()));
-        let registries: Vec<_> = images.map(registry_secret).collect();
+        let registries: Vec<_> =
+            images.filter(|_| self.feature_level() < ADMINISTRATORS_LEVEL).map(registry_secret).collect();
         let secrets = spec.extras.iter().flat_map(|extras| &extras.secrets);
         let mut names = secrets.map(|secret| &secret.name).chain(&registries);
 
-        let includes_user =
-            |id: &UserId| user.user() == Some(*id) || self.team_with_id(*id).is_some_and(|team| team.has_member(user));
-        // Deny a revoked user even if still listed: that user's jobs may still run, and must not see a rotated value.
-        let is_denied = |users: &[UserId]| self.is_revoked(user) || !users.iter().any(includes_user);
-
-        match names.find(|name| self.secret_users(name).is_some_and(is_denied)) {
+        match names.find(|name| self.is_secret_denied(name, user)) {
             Some(name) => {
                 Err(Refusal::Forbidden { reason: format!("{} may not use the secret {name}", self.display_name(user)) })
             }
@@ -196,9 +193,7 @@ impl State {
         validate::secret_name(name, "name")?;
         check(*secret != SecretId(0), "id", "a UUIDv7")?;
         secret_link::validate(source, reference)?;
-        if let Some(users) = users {
-            self.check_users(users)?;
-        }
+        let users = users.as_deref().map(|users| self.users_after_put(name, users)).transpose()?;
 
         let was_stored = self.secret(*secret).is_some();
         let version = PutSecret { secret: *secret, name: name.clone(), key: [0; 8], sealed: Vec::new() };
@@ -208,7 +203,7 @@ impl State {
             let link =
                 SecretLink { source: source.clone(), reference: reference.clone(), extensions: Extensions::default() };
             self.secret_links.put(*secret, link, &mut self.dirty);
-            if let Some(users) = users {
+            if let Some(users) = &users {
                 self.restrict_secret(context, name, users);
             }
         }

@@ -53,6 +53,30 @@ pub struct Containers<'a> {
     /// `None`: the pool's own image, or no container at all.
     pub image: Option<&'a str>,
     pub services: &'a [Service],
+    pub anonymous: AnonymousPulls,
+}
+
+/// The images of a worker that are pulled without their registry's secret, because the job's owner may not use it. A
+/// pool's own image is never among them: an administrator has chosen it for all jobs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AnonymousPulls(
+    /// Bit 0 is the job's image. The services follow in their order.
+    pub u8,
+);
+
+impl AnonymousPulls {
+    pub fn has_image(self) -> bool {
+        self.0 & 1 != 0
+    }
+
+    pub fn has_service(self, index: usize) -> bool {
+        self.0 & (2 << index) != 0
+    }
+
+    /// `None` if no image is pulled anonymously.
+    pub fn non_empty(self) -> Option<Self> {
+        (self.0 != 0).then_some(self)
+    }
 }
 
 /// What the indexes need to know about a job's services. It is small, because each task has a copy.

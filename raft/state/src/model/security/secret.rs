@@ -7,11 +7,18 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::ids::{AttemptRef, Caller, Millis, SecretId, WorkerId};
+use crate::model::ids::{AttemptRef, Caller, Millis, SecretId, UserId, WorkerId};
 
 /// From this feature level on, jobs cannot use secrets that were stored by a node instead of a user. Also, the jobs of
 /// a revoked user get no [`SecretUse`] records.
 pub const WITHHOLDING_LEVEL: u32 = 5;
+/// From this feature level on, a new secret is for [`ADMINISTRATORS`], a put adds its users to the secret's, and a user
+/// without a registry's secret pulls anonymously.
+pub const ADMINISTRATORS_LEVEL: u32 = 9;
+/// Stands for all administrators, also later ones, among the users of a secret. No user has this id.
+pub const ADMINISTRATORS: UserId = UserId(0);
+/// The name of [`ADMINISTRATORS`] in requests and responses.
+pub const ADMINISTRATORS_NAME: &str = "role:admin";
 /// Maximum size of a secret's value, in bytes.
 pub const MAX_VALUE: usize = 64 * 1024;
 /// Maximum number of bytes that sealing adds to a value.

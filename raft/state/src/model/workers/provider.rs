@@ -25,7 +25,7 @@ use crate::{
         ids::{Caller, Millis, NodeId, WorkerId},
         price::Price,
         registry::Capacity,
-        service::{Containers, Service},
+        service::{AnonymousPulls, Containers, Service},
     },
 };
 
@@ -293,6 +293,7 @@ row_fields!(ProvisionedWorker {
     8, level 5, pub(crate) HAS_WORKED: ();
     /// Also a field of [`crate::command::Command::WorkerProgress`].
     9, level 7, pub RESOLVED_IMAGE: ResolvedImage => resolved_image;
+    10, level 9, pub ANONYMOUS_PULLS: AnonymousPulls => anonymous_pulls;
 });
 
 /// The lifecycle of a provisioned worker.
@@ -405,7 +406,7 @@ impl Provider {
     }
 
     /// Whether this provider can create the pool's workers with these containers.
-    pub fn serves(&self, pool: &Pool, Containers { image, services }: Containers<'_>) -> bool {
+    pub fn serves(&self, pool: &Pool, Containers { image, services, .. }: Containers<'_>) -> bool {
         let serves_image = match image {
             Some(_) => self.has_images() && pool.allows_image(image),
             None => !self.needs_image() || pool.allows_image(image),

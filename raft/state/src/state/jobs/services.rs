@@ -1,13 +1,22 @@
 //! Reads and writes the rows of [services](crate::service).
 
+use std::iter;
+
 use crate::format::extensions::Extensions;
 use crate::model::{
+    access::registry_secret,
     files::Digest,
-    ids::{JobId, WorkerId},
+    fit,
+    ids::{Caller, JobId, WorkerId},
     provider::ProvisionedWorker,
-    service::{Containers, JobServices, Service, ServiceOutput, WorkerServices},
+    secret::ADMINISTRATORS_LEVEL,
+    service::{AnonymousPulls, Containers, JobServices, Service, ServiceOutput, WorkerServices},
+    spec::JobSpec,
 };
 use crate::state::{State, index::BundleUse};
+
+/// Engines treat these prefixes of an image's name as the same registry.
+const DOCKER_HUB: [&str; 2] = ["docker.io/", "index.docker.io/"];
 
 impl State {
     /// The services of a job, or of a task's array.
@@ -25,7 +34,41 @@ impl State {
 
     /// The containers that were ordered for a worker.
     pub fn containers<'a>(&'a self, provisioned: &'a ProvisionedWorker) -> Containers<'a> {
-        Containers { image: provisioned.image.as_deref(), services: self.worker_services(provisioned.id) }
+        let anonymous = provisioned.anonymous_pulls().unwrap_or_default();
+        Containers { image: provisioned.image.as_deref(), services: self.worker_services(provisioned.id), anonymous }
+    }
+
+    /// The containers that a job with this spec needs.
+    pub fn job_containers<'a>(&'a self, job: JobId, spec: &'a JobSpec) -> Containers<'a> {
+        let services = self.services(job);
+        let owner = self.job(job).map(|job| job.owner);
+        Containers { image: fit::image(spec), services, anonymous: self.anonymous_pulls(owner, spec, services) }
+    }
+
+    /// The images of a spec and its services that are pulled for `owner` without their registry's secret.
+    pub fn anonymous_pulls(&self, owner: Option<Caller>, spec: &JobSpec, services: &[Service]) -> AnonymousPulls {
+        let images = iter::once(fit::image(spec)).chain(services.iter().map(|service| Some(service.image.as_str())));
+        let is_anonymous =
+            |image: Option<&str>| owner.zip(image).is_some_and(|(owner, image)| self.pulls_anonymously(owner, image));
+        AnonymousPulls(images.rev().fold(0, |bits, image| (bits << 1) | u8::from(is_anonymous(image))))
+    }
+
+    /// Whether a user is denied a secret with which an engine may have pulled this image.
+    fn pulls_anonymously(&self, user: Caller, image: &str) -> bool {
+        if self.feature_level() < ADMINISTRATORS_LEVEL {
+            return false;
+        }
+
+        // An engine also finds its copy of an image by a prefix of the id, which names no registry.
+        if image.trim_start_matches("sha256:").bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return self
+                .secrets()
+                .any(|secret| secret.name.starts_with("registry/") && self.is_secret_denied(&secret.name, user));
+        }
+        let is_denied = |image: &str| self.is_secret_denied(&registry_secret(image), user);
+        is_denied(image)
+            || (DOCKER_HUB.iter().any(|host| registry_secret(host) == registry_secret(image))
+                && DOCKER_HUB.into_iter().any(is_denied))
     }
 
     /// The job that a worker's services have run for.

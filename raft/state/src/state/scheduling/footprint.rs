@@ -101,8 +101,7 @@ impl State {
 
         worker.takes_jobs()
             && is_pool_open
-            && provisioned.and_then(|provisioned| provisioned.image.as_deref()) == fit::image(spec)
-            && self.worker_services(worker.id) == self.services(job)
+            && provisioned.map_or_default(|provisioned| self.containers(provisioned)) == self.job_containers(job, spec)
             && self.tenancy(worker).restriction(tenant).is_none()
             && fit::evicted_at(spec, self.job_options(job).and_then(JobOptions::default_timeout), worker, self.stamp())
                 .is_none()

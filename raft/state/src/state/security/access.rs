@@ -8,6 +8,7 @@ use crate::model::{
     ids::{Caller, KeyId, Millis, Role, TokenId, UserId},
     key::{ApiKey, KeyRefusal},
     provider::name_key,
+    secret::ADMINISTRATORS,
 };
 use crate::state::State;
 
@@ -42,6 +43,17 @@ impl State {
     /// The users whose jobs may use a secret; `None` if the secret is unrestricted.
     pub fn secret_users(&self, secret: &str) -> Option<&[UserId]> {
         self.secret_users.get(&name_key(secret)).map(|row| row.users.as_slice())
+    }
+
+    /// Whether a secret is restricted to other users. A revoked user is denied even if still listed: that user's jobs
+    /// may still run, and must not see a rotated value.
+    pub(crate) fn is_secret_denied(&self, secret: &str, user: Caller) -> bool {
+        let includes_user = |id: &UserId| {
+            user.user() == Some(*id)
+                || (*id == ADMINISTRATORS && matches!(user, Caller::Admin(_)))
+                || self.team_with_id(*id).is_some_and(|team| team.has_member(user))
+        };
+        self.secret_users(secret).is_some_and(|users| self.is_revoked(user) || !users.iter().any(includes_user))
     }
 
     pub fn has_restricted_secrets(&self) -> bool {

@@ -13,10 +13,10 @@ use hodei_state::{
 
 use crate::samples::{ADMIN, History, NODE, level_3::submit};
 
-const NAME: &str = "services";
+pub(in crate::samples) const NAME: &str = "services";
 const JOB: JobId = JobId(0x85e0);
 pub(super) const WORKER: WorkerId = WorkerId(0x85e1);
-const SIZE: Capacity = Capacity { slots: 1, cpu_millis: 0, memory_mb: 0, storage_mb: 0, gpu: 0 };
+pub(in crate::samples) const SIZE: Capacity = Capacity { slots: 1, cpu_millis: 0, memory_mb: 0, storage_mb: 0, gpu: 0 };
 
 pub(super) fn add(history: &mut History) {
     add_pool(history);
@@ -57,7 +57,7 @@ pub(super) fn add(history: &mut History) {
     history.push(NODE, Command::WorkerProgress { worker: WORKER, phase, engine_id: None, extensions });
 }
 
-fn add_pool(history: &mut History) {
+pub(in crate::samples) fn add_pool(history: &mut History) {
     let kind = "docker".to_owned();
     let provider =
         PutProvider { name: NAME.to_owned(), kind, settings: [].into(), node: None, extensions: Extensions::default() };

@@ -20,7 +20,7 @@ use crate::{
 };
 
 impl Secrets {
-    /// Gives a secret a new value, and replaces its users.
+    /// Gives a secret a new value, and adds to its users.
     #[boxed]
     pub async fn put_restricted_secret(
         &self,
