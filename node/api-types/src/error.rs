@@ -340,9 +340,11 @@ pub fn refusal(refusal: &Refusal) -> Status {
         R::UnknownPipeline { .. } => not_found(code::UNKNOWN_PIPELINE, message),
         R::UnknownKey { .. } => not_found(code::UNKNOWN_KEY, message),
         R::UnknownNode { .. } => not_found(code::UNKNOWN_NODE, message),
-        R::PayloadMismatch { .. } | R::PipelineMismatch { .. } | R::JobRemoved { .. } | R::PipelineRemoved { .. } => {
-            refused(Code::AlreadyExists, code::PAYLOAD_MISMATCH, message)
-        }
+        R::PayloadMismatch { .. }
+        | R::PipelineMismatch { .. }
+        | R::KeyReused
+        | R::JobRemoved { .. }
+        | R::PipelineRemoved { .. } => refused(Code::AlreadyExists, code::PAYLOAD_MISMATCH, message),
         R::TokenUnknown | R::TokenExpired | R::TokenUsed | R::TokenRevoked | R::TokenRole | R::NonceReused => {
             refused(Code::PermissionDenied, code::TOKEN, message)
         }

@@ -28,7 +28,7 @@ mod tests;
 
 use std::sync::Arc;
 
-use axum::{Router, http::header, routing::get};
+use axum::{Router, http::header, middleware, routing::get};
 use hodei_server::{api::Services, operations::BASE};
 use utoipa_axum::{router::OpenApiRouter, routes};
 
@@ -159,9 +159,10 @@ pub fn router(api: Arc<Services>) -> Router {
     let document = get(async move || (json, openapi::text()));
     let (prefixed, _) = all_routes().split_for_parts();
     let (unprefixed_routes, _) = unprefixed_routes().split_for_parts();
+    let fingerprint = middleware::from_fn(wire::input::add_fingerprint);
     Router::new()
-        .nest(BASE, prefixed.route("/openapi.json", document))
-        .merge(unprefixed_routes)
+        .nest(BASE, prefixed.route_layer(fingerprint.clone()).route("/openapi.json", document))
+        .merge(unprefixed_routes.route_layer(fingerprint))
         .merge(hodei_web::page::router())
         .with_state(api)
 }

@@ -13,6 +13,7 @@ mod metrics;
 mod output;
 mod pipelines;
 mod providers;
+mod repeats;
 mod round_trip;
 mod scheduler;
 mod schedules;

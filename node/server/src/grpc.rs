@@ -45,6 +45,7 @@ use tonic::{
 use tonic_health::pb::health_server::HealthServer;
 
 use crate::{
+    api::request::claim::Fingerprint,
     api::{
         AccessCheck, Call, Services,
         cluster::Cluster,
@@ -119,6 +120,13 @@ fn call<T>(request: &Request<T>) -> Result<Call, Status> {
     Call::new(auth::peer(request)?.caller, deadline::of(request)).with_request_id(request.metadata().as_ref())
 }
 
+/// Gives the call of a request with an id the fingerprint of its message.
+fn unary_call<T: prost::Message>(rpc: &str, request: &Request<T>) -> Result<Call, Status> {
+    let call = call(request)?;
+    let fingerprint = call.request_id().map(|_| Fingerprint::new(rpc, &request.get_ref().encode_to_vec()));
+    Ok(Call { fingerprint, ..call })
+}
+
 /// SHA-256 of the key of the client's certificate.
 fn key<T>(request: &Request<T>) -> Result<[u8; 32], Status> {
     Ok(auth::peer(request)?.key)
@@ -136,6 +144,16 @@ fn deadline_only<T>(request: &Request<T>) -> Result<Instant, Status> {
 
 /// The return type of tonic's service methods.
 type ResponseFuture<'a, T> = Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send + 'a>>;
+
+/// Applies an extractor to the request of an RPC without streams.
+macro_rules! extract {
+    (call, $rpc:ident, $request:expr) => {
+        unary_call(stringify!($rpc), $request)
+    };
+    ($extractor:ident, $rpc:ident, $request:expr) => {
+        $extractor($request)
+    };
+}
 
 /// Implements a service: each RPC calls the handler of the same name. It avoids wrapping the handler's future in an
 /// `async` block, which would store the request and that future twice.
@@ -158,7 +176,7 @@ macro_rules! serve {
                 's: 'a,
             {
                 fn answer(handlers: &$handlers, request: Request<$message>) -> ResponseFuture<'_, $answer> {
-                    let begin = || Ok($handlers::$rpc(handlers, $($extractor(&request)?),+, request.into_inner()));
+                    let begin = || Ok($handlers::$rpc(handlers, $(extract!($extractor, $rpc, &request)?),+, request.into_inner()));
                     match begin() {
                         Ok(answer) => Box::pin(answer.map_ok(Response::new)),
                         Err(status) => Box::pin(ready(Err(status))),

@@ -183,6 +183,25 @@ async fn a_repeated_request_acts_on_the_job_that_it_first_meant() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_id_that_returns_for_another_job_is_a_conflict() {
+    let started = start();
+    let client = client(&started);
+    let hold = |number| v1::HoldJobRequest { job: selector(number) };
+    for number in [1, 2] {
+        submit_named(&client, number, "nightly").await;
+    }
+    send_try!(client, 7, PipelineServiceClient::hold_job(hold(1)));
+
+    let reused = client.write_with(|connection| {
+        let mut request = connection.request(hold(2));
+        request.metadata_mut().insert(REQUEST_ID_KEY, id(7).parse().unwrap());
+        async move { PipelineServiceClient::new(connection.channel).hold_job(request).await }
+    });
+    assert!(reused.await.unwrap_err().message.contains("the request id was used for another request"));
+    started.node.abort();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repeated_request_acts_on_the_pipeline_that_it_first_meant() {
     let started = start();
     let client = client(&started);

@@ -30,14 +30,13 @@ use serde::Deserialize;
 use serde_json::Value;
 use tonic::{Code, Status};
 use utoipa::{IntoParams, ToSchema};
-use uuid::Uuid;
 
 use crate::{
     Api,
     jobs::job::{Job, Statuses},
     wire::{
         ids,
-        input::{Body, Params, creation_key, idempotent_id, parse_time},
+        input::{Body, Params, claimed_id, parse_time},
         lookup,
         reply::{Page, about, bad_cursor, is_cursor_error, page_size},
     },
@@ -300,9 +299,7 @@ pub async fn retry(
     let resume = parse_resume(resume.as_deref()).map_err(Status::from)?.into();
 
     let original = parse_path_id(&original)?;
-    let id = creation_key(call, &headers)?
-        .map_or_else(Uuid::now_v7, |key| idempotent_id("retry", call.caller, &key))
-        .to_string();
+    let id = claimed_id(&api, call, &headers, "retry").await?;
     let request = RetryJobRequest {
         id: id.clone(),
         job: Some(JobSelector { text: original.clone() }),

@@ -14,7 +14,6 @@ use hodei_web::error::HttpError;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 use utoipa::ToSchema;
-use uuid::Uuid;
 
 use crate::{
     Api,
@@ -27,7 +26,7 @@ use crate::{
     },
     wire::{
         ids,
-        input::{Body, creation_key, idempotent_id},
+        input::{Body, claimed_id},
         reply::about,
     },
 };
@@ -133,7 +132,7 @@ pub async fn job(
 ) -> Result<Json<StartedJob>, HttpError> {
     let id = parse_path_id(&id)?;
     let request = StartJobRequest {
-        id: start_id(call, &headers)?,
+        id: claimed_id(&api, call, &headers, "start").await?,
         job: Some(JobSelector { text: id.clone() }),
         again: true,
         ..StartJobRequest::default()
@@ -189,7 +188,7 @@ pub async fn assign(
 
     let job = execution.job.to_string();
     let request = AssignJobRequest {
-        id: start_id(call, &headers)?,
+        id: claimed_id(&api, call, &headers, "start").await?,
         job: Some(JobSelector { text: job.clone() }),
         constraints: worker_requirements.constraints(),
     };
@@ -207,12 +206,6 @@ impl Requirements {
         let given = self.constraints.into_iter().map(jobfile::Constraint::into_proto);
         kind.into_iter().chain(given).collect()
     }
-}
-
-/// The id of a request to start a job. It is the same for all requests with one idempotency key.
-fn start_id(call: Call, headers: &HeaderMap) -> Result<String, HttpError> {
-    let key = creation_key(call, headers)?;
-    Ok(key.map_or_else(Uuid::now_v7, |key| idempotent_id("start", call.caller, &key)).to_string())
 }
 
 /// Rewrites an error about a gRPC field in the terms of the HTTP request.

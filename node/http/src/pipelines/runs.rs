@@ -28,7 +28,7 @@ use crate::{
     pipelines::{Pipeline, find},
     wire::{
         ids,
-        input::{Body, OptionalBody, Params, creation_key, idempotent_id},
+        input::{Body, OptionalBody, Params, claimed_id, creation_key},
         reply::{Page, about, bad_cursor, is_cursor_error, page_size},
     },
 };
@@ -282,10 +282,9 @@ pub async fn retry(
     OptionalBody(repair): OptionalBody<PipelineRepair>,
 ) -> Result<Response, HttpError> {
     let pipeline = parse_path_id(&original)?;
-    let key = creation_key(call, &headers)?;
-    let id = key.map_or_else(Uuid::now_v7, |key| idempotent_id("retry", call.caller, &key)).to_string();
     let resume = parse_resume(resume.as_deref()).map_err(tonic::Status::from)?.into();
     let dry_run = dry_run || repair.dry_run;
+    let id = if dry_run { Uuid::now_v7().to_string() } else { claimed_id(&api, call, &headers, "retry").await? };
 
     let request = RetryPipelineRequest {
         id: id.clone(),

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use axum::{
     Json,
     extract::{Path, State},
+    http::HeaderMap,
 };
 use hodei_api_types::{jobfile::Instant, json};
 use hodei_proto::v1::{
@@ -21,7 +22,7 @@ use crate::{
     Api,
     wire::{
         ids,
-        input::{Body, Object, Params, Writable},
+        input::{Body, Object, Params, Writable, idempotency_key},
         reply::{Page, about},
     },
 };
@@ -228,8 +229,7 @@ pub async fn remove(State(api): State<Api>, call: Call, Path(name): Path<String>
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct RunQuery {
-    /// The run's time in Unix milliseconds; now by default. It also acts as the idempotency key: a repeated request
-    /// with the same time returns the same run.
+    /// The run's time in Unix milliseconds; now by default. Requests with the same time return the same run.
     at_ms: Option<u64>,
     /// A past time that the jobs get as `HODEI_DUE_TIME`. Nodes below feature level 7 may ignore it.
     #[param(value_type = Option<String>, example = "2026-12-24T02:30:00Z")]
@@ -238,7 +238,8 @@ pub struct RunQuery {
 
 /// Start a run now. It belongs to the caller.
 #[utoipa::path(
-    post, path = "/schedules/{name}/run", tag = "schedules", params(("name" = String, Path), RunQuery),
+    post, path = "/schedules/{name}/run", tag = "schedules",
+    params(("name" = String, Path), RunQuery, ("Idempotency-Key" = Option<String>, Header, description = "A repeated request with the same key returns the same run")),
     responses((status = 200, description = "As `hodei-node schedule run -o json`", body = json::Run))
 )]
 pub async fn run(
@@ -246,16 +247,13 @@ pub async fn run(
     call: Call,
     Path(name): Path<String>,
     Params(query): Params<RunQuery>,
+    headers: HeaderMap,
 ) -> Result<Json<Value>, HttpError> {
-    if query.at_ms.is_none() && call.request_id().is_some() {
-        let expected = "the current time in Unix milliseconds, the same in each try: it identifies a repeated run";
-        return Err(HttpError::invalid("at_ms", expected));
-    }
-
     let at_ms =
         i64::try_from(query.at_ms.unwrap_or(0)).map_err(|_| HttpError::invalid("at_ms", "Unix milliseconds"))?;
     let request = RunScheduleRequest { name: name.clone(), at_ms, due_ms: query.due.map(|due| due.0) };
-    let response = api.schedules.run_schedule(call, request).await.map_err(about("schedule", &name))?;
+    let response = api.schedules.run_schedule_with_key(call, idempotency_key(&headers)?, request).await;
+    let response = response.map_err(about("schedule", &name))?;
 
     let mut run = response.run.as_ref().map(json::Run::from);
     if let Some(run) = &mut run {

@@ -7,9 +7,11 @@ use axum::{
     body::Bytes,
     extract::{FromRequest, FromRequestParts, Query, Request},
     http::{HeaderMap, StatusCode, header, request::Parts},
+    middleware::Next,
+    response::Response,
 };
 use hodei_api_types::error;
-use hodei_server::api::Call;
+use hodei_server::api::{Call, Services, request::claim::Fingerprint};
 use hodei_state::ids::Caller;
 use hodei_web::error::HttpError;
 use serde::{Deserialize, Deserializer, de::DeserializeOwned};
@@ -24,6 +26,28 @@ pub const MAX_BODY_BYTES: usize = 1 << 20;
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 /// A request that repeats this header's value returns the result of the first request.
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
+const REQUEST_ID: &str = "hodei-request-id";
+
+/// Gives a change that has a request id or an idempotency key its [`Fingerprint`]. An upload needs none, because its
+/// content is its name.
+pub async fn add_fingerprint(request: Request, next: Next) -> Result<Response, HttpError> {
+    let has_id = [IDEMPOTENCY_KEY, REQUEST_ID].into_iter().any(|name| request.headers().contains_key(name));
+    if !has_id || request.method().is_safe() || request.uri().path() == "/bundles" {
+        return Ok(next.run(request).await);
+    }
+
+    let (mut head, body) = request.into_parts();
+    let body = read_body(Request::new(body)).await?;
+
+    // A client may write the same object differently in each try.
+    let mut content = serde_json::from_slice(&body).unwrap_or_else(|_| Value::Object(Map::new()));
+    content.sort_all_objects();
+    let target = head.uri.path_and_query().map_or("", |target| target.as_str());
+    let fingerprint = Fingerprint::new(&format!("{} {target}", head.method), content.to_string().as_bytes());
+
+    head.extensions.insert(fingerprint);
+    Ok(next.run(Request::from_parts(head, body.into())).await)
+}
 
 /// The value of the header `Idempotency-Key`.
 ///
@@ -40,6 +64,23 @@ pub fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, HttpError>
 /// [`key_of_request`].
 pub fn creation_key(call: Call, headers: &HeaderMap) -> Result<Option<String>, HttpError> {
     Ok(idempotency_key(headers)?.or_else(|| key_of_request(call)))
+}
+
+/// The id of what a request starts or retries. All tries with one [`creation_key`] get the same id.
+///
+/// # Errors
+/// The idempotency key was used for another request, no quorum.
+pub async fn claimed_id(
+    api: &Services,
+    call: Call,
+    headers: &HeaderMap,
+    request_kind: &str,
+) -> Result<String, HttpError> {
+    if let Some(key) = idempotency_key(headers)? {
+        api.claim(call, &key).await?;
+    }
+    let key = creation_key(call, headers)?;
+    Ok(key.map_or_else(Uuid::now_v7, |key| idempotent_id(request_kind, call.caller, &key)).to_string())
 }
 
 /// An idempotency key that is derived from `Hodei-Request-Id`.

@@ -19,9 +19,11 @@ impl<S: Sync> FromRequestParts<S> for Call {
         let scope = parts.extensions.get::<Scope>().copied().unwrap_or(Scope::Read);
         let limited_to = (Some(scope) < Scope::widest(peer.caller)).then_some(scope);
 
-        let call = Self { key_scope: limited_to, ..Self::new(peer.caller, deadline::of_headers(&parts.headers)) };
+        let fingerprint = parts.extensions.get().copied();
+        let call =
+            Self { key_scope: limited_to, fingerprint, ..Self::new(peer.caller, deadline::of_headers(&parts.headers)) };
 
-        // An id that a client reuses for another route or object must not make that change look like a repeat.
+        // Submissions and older clusters claim no ids. There, a reused id must not make another change look like a repeat.
         let target = format!("{} {}", parts.method, parts.uri.path());
         Ok(call.with_request_id(&parts.headers)?.for_step(&target))
     }

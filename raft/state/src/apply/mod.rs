@@ -94,7 +94,7 @@ impl State {
         match command {
             Command::Init(init) => self.initialise(context, init),
             Command::Once(once) => self.apply_once(context, once),
-            Command::PinSelector { selector, extensions: _ } => Ok(Outcome::Pinned { selector: selector.clone() }),
+            Command::PinSelector { selector, extensions } => self.pin_selector(context, selector, extensions),
             Command::NodeHello(hello) => self.node_hello(hello),
             Command::RemoveNode { node } => self.remove_node(context, *node),
             Command::ReplaceNode(replace) => self.replace_node(replace),

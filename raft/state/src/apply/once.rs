@@ -1,8 +1,9 @@
 //! Applies an unsafe command at most once ([`crate::request`]).
 
 use super::{Context, Result};
-use crate::command::Once;
-use crate::model::outcome::Refusal;
+use crate::command::{Command, Once, fields::PinSelector};
+use crate::format::extensions::Extensions;
+use crate::model::outcome::{Outcome, Refusal};
 use crate::state::State;
 
 impl State {
@@ -19,7 +20,20 @@ impl State {
         }
 
         let outcome = self.dispatch(context, &once.command)?;
-        self.put_request_outcome(context.caller, once.id, outcome.clone());
+        let claims_key = matches!(&once.command, Command::PinSelector { extensions, .. } if extensions.has(Command::IDEMPOTENCY_KEY));
+        self.put_request_outcome(context.caller, once.id, outcome.clone(), claims_key);
         Ok(outcome)
+    }
+
+    pub(super) fn pin_selector(
+        &self,
+        context: Context,
+        selector: &str,
+        extensions: &Extensions<PinSelector>,
+    ) -> Result {
+        if let Some(key) = extensions.get(Command::IDEMPOTENCY_KEY)? {
+            self.check_key_unused(context.caller, &key)?;
+        }
+        Ok(Outcome::Pinned { selector: selector.to_owned() })
     }
 }

@@ -219,6 +219,9 @@ pub enum Refusal {
     /// Needs feature level 8.
     #[error("job {job} cannot be marked: {reason}")]
     NotMarkable { job: JobId, reason: String },
+    /// Needs feature level 9.
+    #[error("the idempotency key was used for another request; use a new key")]
+    KeyReused,
 }
 
 impl From<InvalidField> for Refusal {

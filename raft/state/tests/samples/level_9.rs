@@ -2,12 +2,13 @@
 //! next level gets its own.
 
 use hodei_state::{
-    command::{AccessCommand, Command, CreateToken, Envelope, NodeHello},
+    command::{AccessCommand, Command, CreateToken, Envelope, NodeHello, OrderWorker, PutSecret},
     extensions::Extensions,
-    ids::{Caller, JobId, RequestId, Role, TokenId},
+    ids::{Caller, JobId, RequestId, Role, SecretId, TokenId, WorkerId},
+    service::AnonymousPulls,
 };
 
-use super::{ADMIN, History};
+use super::{ADMIN, History, level_8::services};
 
 /// The rolling hash after the whole history.
 pub const HASH: &str = "2d8bd4d2efdf04afe50784f0ceb146ad";
@@ -26,6 +27,11 @@ pub fn history() -> Vec<(u64, Envelope)> {
     history.push(ADMIN, pin.clone());
     history.push(ADMIN, pin.at_most_once(RequestId(0x90)));
 
+    let extensions = Extensions::default().with(Command::IDEMPOTENCY_KEY, &"tonight".to_owned());
+    let claim = Command::PinSelector { selector: "0123456789abcdef 1".to_owned(), extensions };
+    history.push(ADMIN, claim.at_most_once(RequestId::of_key("tonight")));
+    add_anonymous_pull(&mut history);
+
     let team = "vision".to_string();
     history.push(
         ADMIN,
@@ -40,4 +46,24 @@ pub fn history() -> Vec<(u64, Envelope)> {
     };
     history.push(ADMIN, invite.into());
     history.entries
+}
+
+/// A new secret of a registry, and a worker whose image is pulled without it.
+fn add_anonymous_pull(history: &mut History) {
+    let put =
+        PutSecret { secret: SecretId(0x902), name: "registry/docker.io".to_owned(), key: [9; 8], sealed: vec![9; 40] };
+    history.push(ADMIN, Command::PutSecret(Box::new(put)));
+
+    services::add_pool(history);
+    let order = OrderWorker {
+        worker: WorkerId(0x903),
+        secret: [0x93; 32],
+        pool: services::NAME.to_owned(),
+        number: 1,
+        provider: services::NAME.to_owned(),
+        image: Some("debian:12".to_owned()),
+        size: services::SIZE,
+        extensions: Extensions::default().with(OrderWorker::ANONYMOUS_PULLS, &AnonymousPulls(1)),
+    };
+    history.push(Caller::Node(1), Command::OrderWorker(Box::new(order)));
 }

@@ -122,7 +122,11 @@ impl<'a> Arguments<'a> {
             }
             "pin" => {
                 let selector = self.word(0)?.to_owned();
-                ("u1", Command::PinSelector { selector, extensions: Extensions::default() })
+                let mut extensions = Extensions::default();
+                if let Some(key) = self.text("key") {
+                    extensions = extensions.with(Command::IDEMPOTENCY_KEY, &key.to_owned());
+                }
+                ("u1", Command::PinSelector { selector, extensions })
             }
             "retry" => {
                 let (job, of) = (names::job(self.word(0)?)?, names::job(self.text("of").ok_or("expected of=JOB")?)?);

@@ -157,7 +157,10 @@ impl UpstreamRequest {
     fn new(head: &Parts, body: Bytes) -> Self {
         let forwarded = |name| Some((header::HeaderName::from_static(name), head.headers.get(name)?.clone()));
         let mut headers: HeaderMap = FORWARDED_HEADERS.into_iter().filter_map(forwarded).collect();
-        if head.method == Method::POST && !headers.contains_key(IDEMPOTENCY_KEY) {
+
+        // If the client identifies its tries, a new key or time would make each of them another request.
+        let is_identified = headers.contains_key(IDEMPOTENCY_KEY) || headers.contains_key(REQUEST_ID_KEY);
+        if head.method == Method::POST && !is_identified {
             let key = HeaderValue::from_str(&format!("ui-{}", Uuid::new_v4()));
             headers.insert(IDEMPOTENCY_KEY, key.expect("a UUID is ASCII"));
         }
@@ -167,7 +170,8 @@ impl UpstreamRequest {
         }
 
         let path = head.uri.path_and_query().cloned().map_or_else(Uri::default, Uri::from);
-        Self { method: head.method.clone(), uri: with_run_time(path, SystemTime::now()), headers, body }
+        let uri = if is_identified { path } else { with_run_time(path, SystemTime::now()) };
+        Self { method: head.method.clone(), uri, headers, body }
     }
 
     /// Sends the request to one node. A 503 response becomes an error, so that the client tries another node.
@@ -235,6 +239,15 @@ mod tests {
         let names: Vec<_> = outgoing.headers.keys().map(header::HeaderName::as_str).collect();
         assert_eq!(names, ["content-type", IDEMPOTENCY_KEY, REQUEST_ID_KEY]);
         assert_eq!((bearer(&head.headers), form_key(b"x=1&key=k")), (Some("k"), Some("k")));
+    }
+
+    #[test]
+    fn a_request_with_an_id_gets_no_key_and_no_time() {
+        let request = http::Request::post("/api/v1/schedules/a/run").header(REQUEST_ID_KEY, "1");
+        let outgoing = UpstreamRequest::new(&request.body(()).unwrap().into_parts().0, Bytes::new());
+
+        assert_eq!(outgoing.uri, "/api/v1/schedules/a/run");
+        assert!(!outgoing.headers.contains_key(IDEMPOTENCY_KEY));
     }
 
     #[test]

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use uuid::Uuid;
 
+use super::claim::Fingerprint;
 use crate::{audit, describe, error};
 
 /// What a handler knows of a request besides its message.
@@ -32,6 +33,10 @@ pub struct Call {
     pub key_scope: Option<Scope>,
     /// Which tries of the request count as one change.
     pub deduplication: Deduplication,
+    /// The request's id as the client has sent it, which [`Call::for_step`] does not change.
+    pub id_to_claim: Option<[u8; 16]>,
+    /// Set for a change that has a request id or an idempotency key.
+    pub fingerprint: Option<Fingerprint>,
 }
 
 /// The timeout for each later step of a long-lived request, such as a stream.
@@ -40,7 +45,14 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 impl Call {
     /// A request with all rights of the caller's role.
     pub fn new(caller: Caller, by: Instant) -> Self {
-        Self { caller, deadline: by, key_scope: None, deduplication: Deduplication::OwnRetries }
+        Self {
+            caller,
+            deadline: by,
+            key_scope: None,
+            deduplication: Deduplication::OwnRetries,
+            id_to_claim: None,
+            fingerprint: None,
+        }
     }
 
     /// Takes the request's id from its header `Hodei-Request-Id`, if it has one.
@@ -48,7 +60,11 @@ impl Call {
         let Some(value) = headers.get(REQUEST_ID_KEY) else { return Ok(self) };
         let id = Uuid::try_parse_ascii(value.as_bytes())
             .map_err(|_| error::invalid("Hodei-Request-Id", "a random UUID, or 32 hex digits"))?;
-        Ok(Self { deduplication: Deduplication::Request(RequestId(id.as_u128())), ..self })
+        Ok(Self {
+            deduplication: Deduplication::Request(RequestId(id.as_u128())),
+            id_to_claim: Some(id.into_bytes()),
+            ..self
+        })
     }
 
     /// The id that all tries of the request share, if the client has sent one.
@@ -70,7 +86,7 @@ impl Call {
     /// The call for a loop that changes any number of jobs. The state keeps no outcome for them.
     #[must_use]
     pub fn for_batch(self) -> Self {
-        Self { deduplication: Deduplication::Off, ..self }
+        Self { deduplication: Deduplication::Off, id_to_claim: None, ..self }
     }
 
     /// Renews the deadline, for the next step of a long-lived request.
@@ -98,7 +114,7 @@ impl Call {
     /// Acts as `owner`, to rerun that user's pipeline or schedule.
     #[must_use]
     pub fn on_behalf_of(self, owner: Caller) -> Self {
-        if owner == self.caller { self } else { Self { caller: owner, key_scope: None, ..self } }
+        if owner == self.caller { self } else { Self { caller: owner, key_scope: None, id_to_claim: None, ..self } }
     }
 
     /// Checks that the caller may change an object.
@@ -141,20 +157,27 @@ impl Call {
         let checks_owner = self.key_scope.is_some() && (!is_submission || is_restricted);
         // Set if the cluster is full and the command would add work.
         let full = handle.full().filter(|_| handle.inspect(|state| state.adds_work(&envelope)));
+        let needs_claim = self.needs_claim(&envelope.command);
 
-        // Both checks need a linearizable read. Most commands need neither, and are proposed directly.
-        let reply = if checks_owner || full.is_some() {
+        // Most submissions need no check, and are proposed directly.
+        let reply = if checks_owner || full.is_some() || needs_claim {
             let check_and_propose = async move {
-                let state = self.view(handle, false).await?.state;
-                if checks_owner {
-                    state.check_user(self.viewer(), &envelope.command).map_err(|refusal| error::refusal(&refusal))?;
-                }
+                if checks_owner || full.is_some() {
+                    let state = self.view(handle, false).await?.state;
+                    if checks_owner {
+                        state
+                            .check_user(self.viewer(), &envelope.command)
+                            .map_err(|refusal| error::refusal(&refusal))?;
+                    }
 
-                // Recheck on the latest state, which may show that the request is a retry and adds no work.
-                if let Some(full) = full.filter(|_| state.adds_work(&envelope)) {
-                    return Err(error::full(&full));
+                    // Recheck on the latest state, which may show that the request is a retry and adds no work.
+                    if let Some(full) = full.filter(|_| state.adds_work(&envelope)) {
+                        return Err(error::full(&full));
+                    }
                 }
-                drop(state);
+                if needs_claim {
+                    self.claim(handle, None).await?;
+                }
                 propose(envelope).await
             };
             check_and_propose.boxed().left_future()

@@ -3,6 +3,7 @@
 
 pub(super) mod answers;
 pub mod call;
+pub mod claim;
 pub mod deadline;
 pub mod find;
 pub mod notes;

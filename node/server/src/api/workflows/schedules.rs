@@ -30,7 +30,7 @@ use hodei_state::{
     template::DIALECT_LEVEL,
 };
 use prost::Message as _;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::pipelines::{Pipelines, StoredFileOptions};
 use crate::{
@@ -196,8 +196,18 @@ impl Schedules {
     ///
     /// # Errors
     /// No such schedule, its job or pipeline is refused, no quorum.
-    #[boxed]
     pub async fn run_schedule(&self, call: Call, request: RunScheduleRequest) -> Result<RunScheduleResponse, Status> {
+        self.run_schedule_with_key(call, None, request).await
+    }
+
+    /// As [`Self::run_schedule`], for a request that may have an idempotency key.
+    #[boxed]
+    pub async fn run_schedule_with_key(
+        &self,
+        call: Call,
+        key: Option<String>,
+        request: RunScheduleRequest,
+    ) -> Result<RunScheduleResponse, Status> {
         let View { state, .. } = call.view(&self.handle, false).await?;
         let schedule = find(&state, &request.name)?;
         let name = schedule.name.clone();
@@ -218,6 +228,8 @@ impl Schedules {
         if state.is_private() {
             state.check_rerun(call.viewer(), &schedule.ownership()).map_err(|refusal| error::refusal(&refusal))?;
         }
+        let due = self.checked_due_time(&state, request.due_ms).await?;
+        let at = self.time_of_run(call, key.as_deref(), request.at_ms).await?;
         let call = if keeps_owner { call.on_behalf_of(owner) } else { call };
 
         // If the run executes the owner's code as the caller, check the definition with the owner's rights. Otherwise
@@ -228,11 +240,10 @@ impl Schedules {
             definitions::check_stored(&state, source).await?;
         }
 
-        let at = u64::try_from(request.at_ms).ok().filter(|at| *at > 0).map_or_else(now, WallTime);
-        let due = self.checked_due_time(&state, request.due_ms).await?;
         let known = schedule.runs.iter().find(|run| run.at == at && run.is_started());
         if known.is_some_and(|run| state.chosen_due_time(schedule, *run) != due) {
-            return Err(error::invalid("at_ms", "a new time, because the run of this one has another due time"));
+            let message = "the run of this `at_ms` has another due time; use a new `at_ms`";
+            return Err(error::refused(Code::AlreadyExists, error::code::PAYLOAD_MISMATCH, message));
         }
 
         let result = self.start(call, &state, &name, at, due.unwrap_or(at)).await?;
@@ -247,6 +258,16 @@ impl Schedules {
         let run = v1::ScheduleRun { due_ms, ..schedules::run(&name, Run { at, result }, None) };
         audit::record_created(&run.id);
         Ok(RunScheduleResponse { run: Some(run), position: Some(position) })
+    }
+
+    /// The time that identifies a manual run: `at_ms`, or else the time of the request's first try.
+    async fn time_of_run(&self, call: Call, key: Option<&str>, at_ms: i64) -> Result<WallTime, Status> {
+        let first_try_ms = call.claim(&self.handle, key).await?;
+        match Some(at_ms).filter(|at_ms| *at_ms > 0).or(first_try_ms) {
+            Some(at_ms) => Ok(WallTime(at_ms.unsigned_abs())),
+            None if key.is_none() && call.request_id().is_none() => Ok(now()),
+            None => Err(error::invalid("at_ms", "the same current time in each try, until the upgrade is finalized")),
+        }
     }
 
     /// Validates the due time that a user has chosen for a run.

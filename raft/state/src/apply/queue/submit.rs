@@ -257,8 +257,8 @@ impl State {
             return Some(known);
         }
         let key = submission.idempotency_key.as_deref()?;
-        let job = *self.indexes.idempotency_keys.get(&(caller, key.into()))?;
-        self.match_submission(job, caller, submission)
+        let known = self.job_with_key(caller, key).and_then(|job| self.match_submission(job, caller, submission));
+        known.or_else(|| self.check_key_unused(caller, key).err().map(Err))
     }
 
     /// The answer to a submission that repeats the id or idempotency key of `job`: success if the job exists with the

@@ -31,6 +31,9 @@ impl State {
             return Ok(Outcome::PipelineCreated { pipeline, existing: true });
         }
 
+        if let Some(key) = &create.idempotency_key {
+            self.check_key_unused(context.caller, key)?;
+        }
         self.check_id(JobId(create.pipeline.0))?;
         let planned_field = self.level_3_field(&create.extensions, CreatePipeline::PLANNED)?;
         let has_file = planned_field.is_some();

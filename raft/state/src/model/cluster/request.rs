@@ -16,6 +16,9 @@
 //! A name, such as `nightly` or `last`, may select a newer object by the time a request is repeated. So from
 //! [`PIN_LEVEL`] on, the first try **pins** the name: it keeps the id that the name selects as the outcome of a
 //! [`crate::command::Command::PinSelector`]. Every try then acts on that id.
+//!
+//! In the same way, a request **claims** its id or its idempotency key: it pins a fingerprint of its content. A request
+//! that finds another fingerprint there is a conflict. A claimed key lasts as long as the key of a removed job.
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3Default;
@@ -28,7 +31,7 @@ use crate::model::{
 
 /// The feature level from which unsafe commands take effect at most once.
 pub const ONCE_LEVEL: u32 = 8;
-/// The feature level from which requests pin their names.
+/// The feature level from which requests pin their names, and claim their ids and keys.
 pub const PIN_LEVEL: u32 = 9;
 /// The step of a request that pins a name.
 pub(crate) const PIN_STEP: &str = "pin selector";
@@ -44,11 +47,17 @@ pub const OUTCOME_RETENTION_MS: u64 = 3 * REPEAT_PERIOD_MS;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestOutcome {
     pub outcome: Outcome,
-    pub applied_at: Millis,
+    /// When [`OUTCOME_RETENTION_MS`] starts. For a claimed idempotency key, that is long after the command.
+    pub retained_from: Millis,
     pub extensions: Extensions,
 }
 
 impl RequestId {
+    /// The id under which an idempotency key is claimed.
+    pub fn of_key(key: &str) -> Self {
+        Self(0).for_step(key)
+    }
+
     /// The id of one step of this request. Each unsafe command of a request needs its own id, which must be the same in
     /// every try.
     #[must_use]

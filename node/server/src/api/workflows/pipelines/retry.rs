@@ -55,6 +55,9 @@ impl Pipelines {
         let mut old = find::pipeline(&state, &request.pipeline, call.caller)?;
         audit::record_object(|| Some(old.id.to_string()));
         check_repair(&state, call.caller, old, &request)?;
+        if !request.dry_run {
+            call.claim(&self.handle, None).await?;
+        }
 
         if state.is_private() {
             // The retry runs as the pipeline's owner, so the owner's code never runs under the caller's account.
