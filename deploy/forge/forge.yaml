@@ -1,5 +1,4 @@
 # One poll of the forge bridge. A schedule runs this file, with this directory and the cluster's ca.pem: see docs/automate/forge.md.
-version: 2
 name: forge
 # Two polls of one schedule must not overlap, because both would change its record.
 limits: ["${params.limit}"]

@@ -95,7 +95,6 @@ class RecordStore:
             return
 
         file = {
-            "version": 2,
             "name": "forge-record",
             "description": f"The forge bridge's record of {self.repo}",
             "x-record": encode_within_limit(self.record),

@@ -1,5 +1,4 @@
 # A request for a build. `setup` stores this file as a template with the name of the bridge's schedule: see docs/automate/forge.md.
-version: 2
 name: request
 description: Waits for the next poll of the forge bridge, which then starts the build
 labels: {forge.request: "true"}

@@ -104,7 +104,6 @@ class Submitter:
     def reject(self, build: Build, reason: str, is_blocked: bool = False) -> Outcome:
         print(f"{self.repo} {build.commit[:10]} is rejected: {reason}")
         file = {
-            "version": 2,
             "name": "rejected",
             "description": shorten(reason, MAX_DESCRIPTION_BYTES),
             "labels": {REJECTED_LABEL: "true"},

@@ -1,5 +1,4 @@
 # Checks a branch of a Git repository with `make lint` and `make test`. If `main` passes, the branch `stable` moves to its commit.
-version: 2
 name: ci
 labels:
   branch: ${params.branch}

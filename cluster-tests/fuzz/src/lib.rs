@@ -42,7 +42,11 @@ fn pipeline_file(input: &[u8]) {
     let Ok(text) = encoding::decode(input) else { return };
     let _ = (pipelinefile::is_pipeline(&text), pipelinefile::params(&text));
     let given = BTreeMap::new();
-    for plan in [pipelinefile::parse(&text, &given), pipelinefile::parse_stored(&text, &given)].into_iter().flatten() {
+    for plan in
+        [pipelinefile::parse(&text, &given), pipelinefile::parse_stored(&text, &given, pipelinefile::Edition::Release3)]
+            .into_iter()
+            .flatten()
+    {
         for job in plan.jobs.iter().filter(|job| job.uses_values) {
             let _ = pipelinefile::fill_values(&mut job.spec.clone(), &|_, key| Some(format!("${{a.{key}}}")));
         }

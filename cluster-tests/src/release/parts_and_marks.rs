@@ -16,12 +16,12 @@ const SHARES_SAVED_AFTER: Duration = Duration::from_secs(310);
 /// An attempt of 30 seconds or more keeps a history.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A pipeline with keys that have the names of options. It has no version, so it is stored with a warning about `report`.
+/// A pipeline with keys that have the names of options. It is stored with a warning about `report`.
 const PIPELINE: &str = r#"
 name = "approved"
 jobs.approve = {hold = true, memory = "64MiB", run = "true"}
 jobs.cleanup = {depends_on = ["approve"], if = "failure", run = "true"}
-jobs.report = {depends_on = ["cleanup"], hold = true, retries = 2, run = "true"}
+jobs.report = {depends_on = ["approve", "cleanup"], hold = true, retries = 2, run = "true"}
 "#;
 
 /// The user `ana` and her team `web` must exist. No job changes its state after this returns.

@@ -7,7 +7,6 @@ use serde_json::Value;
 
 /// The alphabetical order of the jobs is not the order in which they run.
 const FAILING_CHAIN: &str = r#"
-    version = 2
     name = "ci"
     jobs.build = {run = "exit 3"}
     jobs.test = {run = "true", depends_on = "build"}

@@ -6,7 +6,6 @@ use cluster_tests::{Cluster, cluster::SETTLE_TIMEOUT, wait};
 use serde_json::Value;
 
 const FILE: &str = r#"
-    version = 2
     name = "ci-${params.branch}"
     params = {branch = {type = "string"}, pause = {type = "string", default = "0"}}
     [jobs.build]
@@ -55,7 +54,6 @@ async fn a_push_replaces_the_run_of_its_branch() {
 }
 
 const ROLLBACK: &str = r#"
-    version = 2
     name = "deploy"
     params.gate.type = "string"
     defaults.env.GATE = "${params.gate}"
@@ -122,7 +120,7 @@ async fn a_retry_with_new_sources_does_not_drop_the_input_files() {
 async fn a_green_run_names_its_allowed_failures() {
     let mut cluster = Cluster::start(1).await;
     cluster.agent(&[0], &[]).await;
-    let file = "version = 2\nname = 'nightly'\njobs.audit = {run = 'exit 3', allow_failure = true}";
+    let file = "name = 'nightly'\njobs.audit = {run = 'exit 3', allow_failure = true}";
     fs::write(cluster.dir().join("nightly.toml"), file).unwrap();
     let cli = cluster.cli();
     let run = cli.run(&["pipeline", "run", "-f", "nightly.toml"]).await;
@@ -138,8 +136,7 @@ async fn a_green_run_names_its_allowed_failures() {
 async fn a_cancel_says_that_it_rolls_back() {
     let mut cluster = Cluster::start(1).await;
     cluster.agent(&[0], &[]).await;
-    let file = "version = 2
-        name = 'release'
+    let file = "name = 'release'
         jobs.deploy.run = 'echo half; exec sleep 600'
         jobs.back = {depends_on = 'deploy', if = 'failure', undoes = 'deploy', run = 'echo $HODEI_PIPELINE_RESULT; exec sleep 600'}";
     fs::write(cluster.dir().join("release.toml"), file).unwrap();
@@ -160,7 +157,7 @@ async fn a_cancel_says_that_it_rolls_back() {
 async fn a_past_night_is_repaired_without_loading_twice() {
     let mut cluster = Cluster::start(1).await;
     cluster.agent(&[0], &[]).await;
-    let file = "version = 2\nname = 'nightly'\njobs.load.run = 'echo loaded'\njobs.report = {depends_on = 'load', run = 'false'}";
+    let file = "name = 'nightly'\njobs.load.run = 'echo loaded'\njobs.report = {depends_on = 'load', run = 'false'}";
     fs::write(cluster.dir().join("nightly.toml"), file).unwrap();
     fs::write(cluster.dir().join("mended.toml"), file.replace("false", "sh report.sh")).unwrap();
     fs::write(cluster.dir().join("report.sh"), "echo $HODEI_DUE_TIME").unwrap();

@@ -35,7 +35,6 @@ async fn a_skipped_job_and_an_approval_step_get_no_warning_that_they_fit_nothing
     cluster.agent(&[0], &[]).await;
     let file = cluster.dir().join("pipeline.yaml").display().to_string();
     let pipeline = "
-version: 2
 name: app
 params: {event: {one_of: [push, tag]}}
 jobs:

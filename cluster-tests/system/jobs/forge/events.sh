@@ -4,7 +4,6 @@
 # write_reporter EVENTS: a pipeline for these events, whose job prints what it knows in one line.
 write_reporter() {
   cat > "$repo/.hodei.yaml" << END
-version: 2
 name: $repo
 params: {event: {one_of: [$1]}, branch: {}, tag: {}, target: {}}
 jobs:

@@ -23,9 +23,8 @@ use crate::jobfile::{
 #[serde(deny_unknown_fields, expecting = "a pipeline")]
 #[schemars(rename = "PipelineFile", extend("patternProperties" = {"^x-": {}}))]
 pub(super) struct File {
-    /// The version of the file format. Use 2: in version 1, a successful handler hides a failure from the jobs after
-    /// it.
-    #[schemars(with = "Option<u8>", range(min = 1, max = 2))]
+    /// Not needed: every file has version 2.
+    #[schemars(with = "Option<u8>", range(min = 2, max = 2))]
     pub version: Option<Tree>,
     /// The pipeline's name, at most 128 bytes. It may refer to parameters.
     pub name: String,

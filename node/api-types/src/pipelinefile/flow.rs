@@ -1,7 +1,7 @@
-//! Propagates failures through the jobs of a version 2 file.
+//! Propagates failures through the jobs of a file.
 //!
 //! A **handler** is a job with `if: failure` or `if: always`. In the core, a job that runs and succeeds hides earlier
-//! failures from its descendants. Version 2 has other rules, which this module translates into dependencies and
+//! failures from its descendants. A pipeline file has other rules, which this module translates into dependencies and
 //! conditions:
 //!
 //! - **A failure reaches all descendants.** So a job inherits the dependencies of the handlers that it depends on.
@@ -9,11 +9,11 @@
 //!   that depends only on such steps. A step ignores the failures that its handlers have handled, and gets the
 //!   condition that one of them has run.
 //!
-//! A version 1 file is not changed, but gets a warning wherever these rules would make a difference.
+//! A stored file of version 1 is not changed, but its plan notes where these rules would make a difference.
 
 use std::collections::BTreeSet;
 
-use hodei_state::condition::{Condition, HAS_RUN, Predicate};
+use hodei_state::condition::{Condition, HAS_RUN, PATTERNS_LEVEL, Predicate};
 
 use super::{
     Comparison, MAX_TOTAL_DEPENDENCIES, PlannedJob, RunWhen, TOO_MANY_DEPENDENCIES,
@@ -23,7 +23,7 @@ use super::{
 };
 use crate::jobfile::JobFileError;
 
-/// The maximum number of edges to traverse when computing the warnings of one file.
+/// The maximum number of edges to traverse in search of a difference between the versions.
 const MAX_EDGES_VISITED: usize = 1_000_000;
 /// If a job continues more rollbacks than this, its condition tests only one of each group of rollbacks that differ
 /// only in `undoes`. This bounds the condition's size.
@@ -53,7 +53,7 @@ struct HandlerContext {
 }
 
 /// Rewrites the jobs of a version 2 file so that a successful handler (`if: failure` or `if: always`) does not mask a
-/// failure from later jobs. A version 1 file stays unchanged, and only gets warnings.
+/// failure from later jobs. A version 1 file stays unchanged.
 pub(super) fn translate(
     jobs: &mut [PlannedJob],
     declared: &[DeclaredJob],
@@ -61,8 +61,8 @@ pub(super) fn translate(
 ) -> Result<(), JobFileError> {
     let flow = Flow::new(jobs, declared);
     if diagnostics.version == Version::First {
-        if let Ok(flow) = &flow {
-            flow.warn_of_differences(diagnostics);
+        if let Some(difference) = flow.ok().and_then(|flow| flow.first_difference()) {
+            diagnostics.difference.get_or_init(|| difference);
         }
         return Ok(());
     }
@@ -120,6 +120,7 @@ fn continue_handlers(jobs: &mut [PlannedJob], step: usize, mut handlers: Vec<u32
         ));
     }
 
+    diagnostics.require_level(PATTERNS_LEVEL);
     jobs[step].require_first(vec![Condition::Any(handlers.into_iter().map(has_run).collect())]);
 }
 
@@ -262,10 +263,10 @@ impl<'a> Flow<'a> {
         Ok(())
     }
 
-    /// Warns about each job of a version 1 file that would behave differently in version 2.
-    fn warn_of_differences(&self, diagnostics: &Diagnostics) {
+    /// Describes the first job of a version 1 file that would behave differently in version 2.
+    fn first_difference(&self) -> Option<String> {
         let mut edges_visited = 0;
-        for (at, job) in self.jobs.iter().enumerate().take_while(|_| !diagnostics.is_full()) {
+        for (at, job) in self.jobs.iter().enumerate() {
             let DeclaredJob { name, when, .. } = &self.declared[at];
             let parent_name = |predicate: &dyn Fn(usize) -> bool| {
                 job.dependencies.iter().find(|parent| predicate(**parent as usize)).map(|parent| self.name(*parent))
@@ -289,8 +290,9 @@ impl<'a> Flow<'a> {
             } else {
                 continue;
             };
-            diagnostics.warn(format!("jobs.{name}.depends_on: without `version = 2`, {difference}"));
+            return Some(difference);
         }
+        None
     }
 
     /// Finds a job in `hidden` whose failure cannot reach job `at` in version 1, because every path passes through a

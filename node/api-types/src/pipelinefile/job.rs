@@ -183,7 +183,7 @@ impl<'a> Job<'a> {
         }
         if when == RunWhen::Failure && dependencies.is_empty() && !after_rest {
             let expected = "expected `depends_on` with the jobs whose failure it handles";
-            self.params.diagnostics.reject_or_warn(self.path("if"), "failure", expected)?;
+            self.params.diagnostics.reject(self.path("if"), "failure", expected)?;
         }
 
         // A literal `${` is still escaped as `$${`. Unescape it now, unless `fill_values` will do so when it
@@ -276,7 +276,7 @@ impl<'a> Job<'a> {
 
         let field = self.path(SCRIPT_FIELD).replace(SCRIPT_FIELD, "run");
         let expected = format!("expected a variable from `env`, because ${{{inner}}} is not replaced in a script");
-        self.params.diagnostics.reject_or_warn(field, &format!("${{{inner}}}"), &expected)
+        self.params.diagnostics.reject(field, &format!("${{{inner}}}"), &expected)
     }
 
     /// Resolves `depends_on` to job positions, and returns whether it contains `*`.
@@ -316,7 +316,7 @@ impl<'a> Job<'a> {
     ) -> Result<Option<Vec<Range<u32>>>, JobFileError> {
         let Some(undoes) = &keys.undoes else { return Ok(None) };
         if self.params.diagnostics.version == Version::First {
-            return Err(self.locate(field_error("undoes", "expected `version = 2` at the top of the file")));
+            return Err(self.locate(field_error("undoes", "expected a file of version 2")));
         }
 
         let jobs = |(at, text)| {
@@ -343,7 +343,7 @@ impl<'a> Job<'a> {
             let to_error = |problem| self.locate(field_error(element_path("if", at), problem));
             let (parts, likely_mistake) = condition::read(text, scope, names, used).map_err(to_error)?;
             if let Some(expected) = likely_mistake {
-                self.params.diagnostics.reject_or_warn(self.path(&element_path("if", at)), text, &expected)?;
+                self.params.diagnostics.reject(self.path(&element_path("if", at)), text, &expected)?;
             }
 
             for part in parts {

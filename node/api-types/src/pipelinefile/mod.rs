@@ -22,6 +22,7 @@ use hodei_state::{
     dependencies::RunWhen,
     limit::check_job_limits,
     notification::{NOTIFICATIONS_LEVEL, NotifyOn},
+    template::SECOND_VERSION_LEVEL,
     validate,
 };
 use serde::Deserialize as _;
@@ -67,6 +68,7 @@ mod undo;
 mod version;
 
 pub use describe::{FileKind, first_flag_key, is_pipeline, kind, params};
+pub use hodei_state::template::Edition;
 pub use references::fill_values;
 pub use repair::{KeptWork, Repair};
 pub use run::{Run, add_env};
@@ -104,6 +106,8 @@ pub struct Plan {
     /// Whether an `if` joins or negates comparisons. Release 0.3.0 would misread that as a single string comparison.
     pub has_compound_condition: bool,
     pub version: Version,
+    /// For a file of version 1, the first thing that version 2 would refuse or run differently.
+    pub difference: Option<String>,
     /// Likely mistakes in the file, each prefixed with its field.
     pub warnings: Vec<String>,
     /// The feature level that the file's own syntax requires. Its jobs may require a higher one.
@@ -186,22 +190,27 @@ pub struct Comparison {
 /// # Errors
 /// The first invalid field, or the invisible character that makes the file invalid.
 pub fn parse(text: &str, params: &BTreeMap<String, String>) -> Result<Plan, JobFileError> {
+    parse_stored(text, params, Edition::Current)
+}
+
+/// Parses the file of a template or a schedule, by the rules with which it was put.
+///
+/// # Errors
+/// As for [`parse`].
+pub fn parse_stored(text: &str, params: &BTreeMap<String, String>, edition: Edition) -> Result<Plan, JobFileError> {
     if text.len() > MAX_FILE_BYTES {
         return Err(field_error("file", "expected at most 1 MiB"));
     }
-    hidden::parse_with_diagnosis(text, |text| parse_in(text, params, Dialect::Current, Purpose::Start))
+
+    let oldest = if edition == Edition::Current { Version::Second } else { Version::First };
+    let parse = |text: &str, dialect| parse_in(text, params, dialect, oldest, Purpose::Start);
+    match hidden::parse_with_diagnosis(text, |text| parse(text, Dialect::Current)) {
+        Err(error) if edition == Edition::Release3 => parse(text, Dialect::Legacy).map_err(|_| error),
+        parsed => parsed,
+    }
 }
 
-/// Parses the stored file of a template or a schedule whose dialect is not recorded. Falls back to the rules of release
-/// 0.3.0 if the current rules reject it.
-///
-/// # Errors
-/// As for [`parse`], if both dialects reject the file.
-pub fn parse_stored(text: &str, params: &BTreeMap<String, String>) -> Result<Plan, JobFileError> {
-    parse(text, params).or_else(|error| parse_in(text, params, Dialect::Legacy, Purpose::Start).map_err(|_| error))
-}
-
-/// Parses the file of an existing pipeline, in the dialect with which it was started.
+/// Parses the file of an existing pipeline, by the rules with which it was started.
 pub fn parse_source(source: &v1::PipelineSource) -> Result<Plan, JobFileError> {
     parse_again(source, Purpose::Retry)
 }
@@ -214,18 +223,20 @@ pub fn parse_graph(source: &v1::PipelineSource) -> Result<Plan, JobFileError> {
 
 fn parse_again(source: &v1::PipelineSource, purpose: Purpose) -> Result<Plan, JobFileError> {
     let dialect = if source.is_current_dialect { Dialect::Current } else { Dialect::Legacy };
-    parse_in(&source.file, &source.params, dialect, purpose)
+    let oldest = if source.is_second_version { Version::Second } else { Version::First };
+    parse_in(&source.file, &source.params, dialect, oldest, purpose)
 }
 
-/// Parses, validates and expands a file by the rules of `dialect`.
+/// Parses, validates and expands a file by the rules of `dialect`. A file without `version` has the `oldest`.
 fn parse_in(
     text: &str,
     params: &BTreeMap<String, String>,
     dialect: Dialect,
+    oldest: Version,
     purpose: Purpose,
 ) -> Result<Plan, JobFileError> {
     let Document { file, has_extensions } = read::read(text, "pipeline", dialect)?;
-    let version = Version::read(file.version.as_ref(), dialect)?;
+    let version = Version::read(file.version.as_ref(), dialect, oldest)?;
     // Older nodes cannot parse these keys, so a file that uses them needs a higher feature level.
     let has_new_keys = file.version.is_some() || has_extensions || !file.labels.is_empty();
     let diagnostics = Diagnostics::new(version, if has_new_keys { version::LEVEL } else { 1 });
@@ -253,6 +264,11 @@ fn parse_in(
     let jobs = read_jobs(&names, tables, &defaults, &params)?;
     let jobs = expand_jobs(&jobs, &params, purpose)?;
 
+    // Older nodes accept `undoes` only beside `version`.
+    if file.version.is_none() && jobs.iter().any(|job| job.undoes.is_some()) {
+        params.diagnostics.require_level(SECOND_VERSION_LEVEL);
+    }
+
     let plan = Plan {
         name,
         description: file.description,
@@ -263,6 +279,7 @@ fn parse_in(
         dialect,
         has_compound_condition: params.has_compound_condition.get(),
         version,
+        difference: params.diagnostics.difference.get().cloned(),
         level: params.diagnostics.level.get().max(notify_level),
         warnings: params.diagnostics.into_warnings(),
     };
@@ -310,7 +327,7 @@ fn name(written: String, params: &Params) -> Result<String, JobFileError> {
             let name = name.replace(char::is_control, " ");
             Ok(name[..name.floor_char_boundary(128)].to_owned())
         }
-        Err(expected) => params.diagnostics.reject_or_warn("name".to_owned(), &written, &expected).map(|()| written),
+        Err(expected) => params.diagnostics.reject("name".to_owned(), &written, &expected).map(|()| written),
     }
 }
 

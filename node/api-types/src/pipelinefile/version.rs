@@ -1,8 +1,8 @@
-//! The `version` of a pipeline file. A version 1 file gets a warning for anything that version 2 would reject or run
-//! differently.
+//! The `version` of a pipeline file. Every new file has version 2. A file that an earlier release has stored may have
+//! version 1, and its plan then notes what version 2 would reject or run differently.
 
 use std::{
-    cell::{Cell, RefCell},
+    cell::{Cell, OnceCell, RefCell},
     collections::BTreeSet,
 };
 
@@ -12,7 +12,7 @@ use crate::jobfile::{Dialect, JobFileError, unique::Tree};
 /// The feature level from which all nodes read version 2, `labels`, `x-…` and `matches`.
 pub(super) const LEVEL: u32 = 5;
 const MAX_WARNINGS: usize = 20;
-/// The maximum length of a quotation from the file in a warning.
+/// The maximum length of a quotation from the file.
 const MAX_QUOTED: usize = 100;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,12 +23,13 @@ pub enum Version {
 }
 
 impl Version {
-    pub(super) fn read(written: Option<&Tree>, dialect: Dialect) -> Result<Self, JobFileError> {
+    /// `oldest` is the version of a file without the key, and the lowest that the key may name.
+    pub(super) fn read(written: Option<&Tree>, dialect: Dialect, oldest: Self) -> Result<Self, JobFileError> {
         match written.map(|Tree(value)| scalar(value).unwrap_or_default()).as_deref() {
-            None => Ok(Self::First),
-            Some("1") if dialect == Dialect::Current => Ok(Self::First),
+            None => Ok(oldest),
+            Some("1") if dialect == Dialect::Current && oldest == Self::First => Ok(Self::First),
             Some("2") if dialect == Dialect::Current => Ok(Self::Second),
-            Some(_) => Err(field_error("version", "expected 1 or 2")),
+            Some(_) => Err(field_error("version", "expected 2, or no such key")),
         }
     }
 }
@@ -38,32 +39,35 @@ pub(super) struct Diagnostics {
     pub version: Version,
     /// The feature level that the file's syntax needs.
     pub level: Cell<u32>,
+    /// See [`Plan::difference`](super::Plan::difference).
+    pub difference: OnceCell<String>,
     warnings: RefCell<BTreeSet<String>>,
 }
 
 impl Diagnostics {
     pub(super) fn new(version: Version, level: u32) -> Self {
-        Self { version, level: level.into(), warnings: RefCell::default() }
+        Self { version, level: level.into(), difference: OnceCell::new(), warnings: RefCell::default() }
     }
 
     pub(super) fn warn(&self, warning: String) {
-        if !self.is_full() {
-            self.warnings.borrow_mut().insert(warning);
+        let mut warnings = self.warnings.borrow_mut();
+        if warnings.len() < MAX_WARNINGS {
+            warnings.insert(warning);
         }
     }
 
-    pub(super) fn is_full(&self) -> bool {
-        self.warnings.borrow().len() >= MAX_WARNINGS
+    pub(super) fn require_level(&self, needed: u32) {
+        self.level.update(|level| level.max(needed));
     }
 
-    /// Reports a questionable value: as an error in version 2, and as a warning in version 1.
-    pub(super) fn reject_or_warn(&self, field: String, written: &str, expected: &str) -> Result<(), JobFileError> {
+    /// Rejects a questionable value. Version 1 accepts it, and only notes the difference.
+    pub(super) fn reject(&self, field: String, written: &str, expected: &str) -> Result<(), JobFileError> {
         if self.version == Version::Second {
             return Err(field_error(field, expected));
         }
 
         let quoted = written[..written.floor_char_boundary(MAX_QUOTED)].replace(char::is_control, " ");
-        self.warn(format!("{field}: `version = 2` would refuse `{quoted}`: {expected}"));
+        self.difference.get_or_init(|| format!("{field} has `{quoted}`, which is refused today: {expected}"));
         Ok(())
     }
 

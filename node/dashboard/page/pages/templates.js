@@ -31,8 +31,7 @@ import { pairs } from "../lib/command-line.js";
 import { wrong } from "./submit.js";
 import { notifyField, teamField } from "./users.js";
 
-export const EXAMPLE = `version = 2
-name = "release"
+export const EXAMPLE = `name = "release"
 params.channel = {type = "string", one_of = ["beta", "stable"], default = "beta", description = "Who gets it"}
 
 [jobs.build]

@@ -96,8 +96,7 @@ async fn a_cancel_as_replaced_stops_a_pipeline_unless_it_deploys() {
     let mut agent = output::Agent::attach(&node).await;
     for (undoes, is_cancelled) in [("[]", true), ("['deploy']", false)] {
         let file = format!(
-            "version = 2
-            name = 'p'
+            "name = 'p'
             jobs.deploy.run = 'x'
             jobs.back = {{run = 'x', depends_on = 'deploy', if = 'failure', undoes = {undoes}}}"
         );

@@ -2,6 +2,12 @@
 
 use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use hodei_common::blocking::Budget;
+use hodei_state::{
+    command::{Envelope, PutTemplate},
+    extensions::Extensions,
+    spec::Body as StoredBody,
+};
+use sha2::{Digest as _, Sha256};
 
 use super::*;
 
@@ -71,6 +77,48 @@ async fn a_change_of_a_template_names_the_schedules_that_it_affects() {
     assert!(removed["warnings"].to_string().contains("schedule pinned would be refused"), "{removed}");
     assert_eq!(node.put("templates/report", &json!({"file": REPORT})).await.1["version"], 3);
     assert_eq!(node.findings("follows").await, [""; 0]);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stored_template_keeps_its_rules_until_it_is_put_again() {
+    let node = Node::start().await;
+    let file = "name = 'ci'
+        defaults.run = 'x'
+        jobs.test = {}
+        jobs.cleanup = {depends_on = 'test', if = 'always'}
+        jobs.deploy.depends_on = 'cleanup'";
+
+    // Put the template as release 0.8.0 does.
+    let put = PutTemplate {
+        name: "ci".to_owned(),
+        digest: Sha256::digest(file).into(),
+        file: StoredBody::Inline(file.into()),
+        extensions: Extensions::default().with(PutTemplate::CURRENT_DIALECT, &()),
+    };
+    let envelope = Envelope { caller: Caller::Admin(ADMIN), command: Command::PutTemplate(Box::new(put)) };
+    node.handle.propose(envelope, Instant::now() + Duration::from_secs(20)).await.unwrap();
+    node.put("schedules/follows", &json!({"cron": "@yearly", "template": "ci"})).await;
+    node.put("schedules/own", &json!({"cron": "@yearly", "file": file})).await;
+
+    // Today's rules make `deploy` wait for `test` itself, so that `cleanup` cannot hide its failure.
+    let awaited_by_deploy = async |schedule: &str, at_ms: u64| {
+        let (_, run) = node.post(&format!("/api/v1/schedules/{schedule}/run?at_ms={at_ms}"), "", &json!({})).await;
+        let id = run["id"].as_str().unwrap();
+        let pipeline = id.rsplit('_').next().unwrap();
+        let deploy = hodei_state::dependencies::planned_job_id(pipeline.parse().unwrap(), "deploy");
+        let awaited = node.handle.inspect(|state| state.open_dependencies(deploy));
+        node.post(&format!("/api/v1/pipelines/{id}/cancel?all=true"), "", &json!({})).await;
+        awaited
+    };
+    assert_eq!(node.findings("follows").await, ["old_pipeline_rules"]);
+    assert_eq!(node.findings("own").await, [""; 0]);
+    assert_eq!(awaited_by_deploy("follows", 60_000).await, 1);
+    assert_eq!(awaited_by_deploy("own", 60_000).await, 2);
+
+    assert_eq!(node.put("templates/ci", &json!({ "file": file })).await.1["version"], 1);
+    assert_eq!(node.findings("follows").await, [""; 0]);
+    assert_eq!(awaited_by_deploy("follows", 120_000).await, 2);
     node.stop().await;
 }
 
@@ -146,8 +194,8 @@ async fn a_run_that_a_later_one_has_replaced_is_retried_only_with_force() {
     let node = Node::start().await;
     let post = async |path: String, body: Value| node.post(&format!("/api/v1/{path}"), "", &body).await;
     for (overlap, is_refused) in [("replace", true), ("skip", false)] {
-        let file = format!("version = 2\n{REPORT}");
-        node.put(&format!("schedules/{overlap}"), &json!({"cron": "@yearly", "file": file, "overlap": overlap})).await;
+        node.put(&format!("schedules/{overlap}"), &json!({"cron": "@yearly", "file": REPORT, "overlap": overlap}))
+            .await;
         let mut runs = Vec::new();
         for _ in 0..2 {
             let id = post(format!("schedules/{overlap}/run"), json!({})).await.1["id"].as_str().unwrap().to_owned();

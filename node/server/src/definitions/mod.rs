@@ -31,7 +31,7 @@ use hodei_state::{
     files::Digest,
     ids::{Caller, JobId, PipelineId},
     schedule::Schedule,
-    template::TemplateVersion,
+    template::{Edition, TemplateVersion},
 };
 use prost::Message as _;
 use tokio::time::{Instant, timeout_at};
@@ -71,8 +71,7 @@ pub struct Source {
     pub owner: Option<Caller>,
     /// The template's author, if that user must also be allowed to use the job's secrets ([`templates::author`]).
     pub author: Option<Caller>,
-    /// Whether the file must be parsed by the current rules. If false, it may fall back to those of release 0.3.0.
-    pub has_current_dialect: bool,
+    pub edition: Edition,
 }
 
 impl Source {
@@ -100,7 +99,9 @@ impl Source {
         let work = work(handle, state, &schedule.name).await?;
         let choose = |name: &str, pinned| state.scheduled_version(schedule, name, pinned);
         let mut source = Self::resolve(handle, state, schedule.owner, work, choose).await?;
-        source.has_current_dialect |= source.template.is_none() && state.has_current_dialect(&schedule.name);
+        if source.template.is_none() {
+            source.edition = state.schedule_edition(&schedule.name);
+        }
         Ok(source)
     }
 
@@ -110,7 +111,7 @@ impl Source {
         handle: &Handle,
         state: &'a State,
         owner: Caller,
-        ScheduledWork { file, template, params, bundles }: ScheduledWork,
+        ScheduledWork { file, template, params, bundles, .. }: ScheduledWork,
         choose: impl FnOnce(&str, Option<u32>) -> Option<&'a TemplateVersion>,
     ) -> Result<Self, Status> {
         if file.is_empty() && template.is_empty() {
@@ -122,7 +123,8 @@ impl Source {
             }
             let parsing = Budget::Parsing.run(move || (pipelinefile::is_pipeline(&file), file));
             let (is_pipeline, file) = parsing.await.map_err(error::unavailable)?;
-            return Ok(Self { file, is_pipeline, params, bundles, owner: Some(owner), ..Self::default() });
+            let edition = Edition::at_level(state.feature_level());
+            return Ok(Self { file, is_pipeline, params, bundles, owner: Some(owner), edition, ..Self::default() });
         }
         if !file.is_empty() {
             return Err(error::invalid("work", "either a file or a template"));
@@ -151,8 +153,8 @@ impl Source {
         let owner = Some(owner);
         let author = templates::author(chosen, &template);
         let template = Some((name.to_owned(), version));
-        let has_current_dialect = chosen.current_dialect().is_some();
-        Ok(Self { file, is_pipeline: true, params, bundles, template, held_back, owner, author, has_current_dialect })
+        let edition = chosen.edition();
+        Ok(Self { file, is_pipeline: true, params, bundles, template, held_back, owner, author, edition })
     }
 }
 
@@ -171,7 +173,7 @@ pub async fn job(id: JobId, schedule: &str, source: &Source, env: Values) -> Res
 }
 
 fn job_blocking(id: JobId, schedule: &str, source: &Source, env: &Values) -> Result<Submission, Status> {
-    let parse = if source.has_current_dialect { jobfile::parse } else { jobfile::parse_stored };
+    let parse = if source.edition == Edition::Release3 { jobfile::parse_stored } else { jobfile::parse };
     let mut spec = parse(&source.file).map_err(bad_file)?.into_spec();
     if !spec.captured_env.is_empty() {
         return Err(error::invalid(
@@ -214,6 +216,8 @@ pub struct Missing {
     pub pools: BTreeSet<String>,
     /// Constructs that are valid but probably unintended.
     pub warnings: Vec<String>,
+    /// See [`pipelinefile::Plan::difference`].
+    difference: Option<String>,
     /// Whether the file needs a notify command. The state does not say whether the nodes have one.
     pub has_notifications: bool,
 }
@@ -227,7 +231,11 @@ impl Missing {
         let secrets = self.secrets.iter().map(|name| format!("needs the secret {name}, which does not exist"));
         let pools = self.pools.iter().map(|name| format!("needs the pool {name}, which does not exist"));
         let advice = self.warnings.iter().map(|warning| (RemarkKind::Advice, format!("at {warning}")));
-        secrets.chain(pools).map(|phrase| (RemarkKind::Invalid, phrase)).chain(advice)
+        let old_rules = self.difference.iter().map(|difference| {
+            let phrase = format!("keeps the rules of release 0.4.0 until its file is put again: {difference}");
+            (RemarkKind::OldRules, phrase)
+        });
+        secrets.chain(pools).map(|phrase| (RemarkKind::Invalid, phrase)).chain(advice).chain(old_rules)
     }
 }
 
@@ -245,7 +253,7 @@ pub async fn check_stored(state: &State, source: Source) -> Result<Missing, Stat
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Rules {
     Current,
-    /// Also accepts files that an earlier release has stored.
+    /// Also accepts the syntax of release 0.3.0, if that release may have stored the file.
     Stored,
 }
 
@@ -261,6 +269,7 @@ struct ParsedFile {
     /// even a node of the previous release.
     feature_level: u32,
     warnings: Vec<String>,
+    difference: Option<String>,
     has_notifications: bool,
 }
 
@@ -270,9 +279,8 @@ fn parse_file(state: &State, source: &Source, rules: Rules) -> Result<ParsedFile
 
 fn parse_pipeline_file(state: &State, source: &Source, rules: Rules) -> Result<ParsedFile, Status> {
     check_size(&source.file)?;
-    let may_be_legacy = rules == Rules::Stored && !source.has_current_dialect;
-    let parse = if may_be_legacy { pipelinefile::parse_stored } else { pipelinefile::parse };
-    let plan = parse(&source.file, &source.params).map_err(bad_file)?;
+    let edition = if rules == Rules::Stored { source.edition } else { source.edition.max(Edition::Release8) };
+    let plan = pipelinefile::parse_stored(&source.file, &source.params, edition).map_err(bad_file)?;
     let bundles = source.bundles.clone();
     let run = Run::new(plan, PipelineSource { bundles, ..PipelineSource::default() }).map_err(bad_file)?;
 
@@ -284,8 +292,9 @@ fn parse_pipeline_file(state: &State, source: &Source, rules: Rules) -> Result<P
     }
 
     let warnings = run.plan.warnings.clone();
+    let difference = run.plan.difference.clone();
     let jobs = run.submissions(PipelineId(1), state.feature_level())?;
-    Ok(ParsedFile { jobs, feature_level, warnings, has_notifications: run.plan.has_notifications() })
+    Ok(ParsedFile { jobs, feature_level, warnings, difference, has_notifications: run.plan.has_notifications() })
 }
 
 fn parse_job_file(source: &Source, rules: Rules) -> Result<ParsedFile, Status> {
@@ -302,17 +311,17 @@ fn parse_job_file(source: &Source, rules: Rules) -> Result<ParsedFile, Status> {
 
     let jobs = vec![job_blocking(JobId(1), "", source, &Values::new())?];
     let has_notifications = jobs.iter().any(|job| job.notify.is_some());
-    Ok(ParsedFile { jobs, feature_level, warnings, has_notifications })
+    Ok(ParsedFile { jobs, feature_level, warnings, difference: None, has_notifications })
 }
 
 fn check_blocking(state: &State, source: &Source, rules: Rules) -> Result<Missing, Status> {
-    let ParsedFile { jobs, feature_level, warnings, has_notifications } = parse_file(state, source, rules)?;
+    let ParsedFile { jobs, feature_level, warnings, difference, has_notifications } = parse_file(state, source, rules)?;
 
     let job_levels = jobs.iter().map(|job| job.clone().into_command().feature_level());
     check_level(state, job_levels.fold(feature_level, u32::max))?;
     check_available(state, jobs.iter().filter_map(|job| job.files.clone()))?;
 
-    let mut missing = Missing { warnings, has_notifications, ..Missing::default() };
+    let mut missing = Missing { warnings, difference, has_notifications, ..Missing::default() };
     for job in &jobs {
         let spec = &job.job.spec;
         limits::check_names(state, &job.queuing.limits)?;
@@ -347,8 +356,8 @@ pub fn check_level(state: &State, needed: u32) -> Result<(), Status> {
 ///
 /// # Errors
 /// The file is invalid, and no sample values were needed to find that out.
-pub async fn check_template(state: &State, file: &str, may_be_legacy: bool) -> Result<Vec<Phrase>, Status> {
-    let rules = if may_be_legacy { Rules::Stored } else { Rules::Current };
+pub async fn check_template(state: &State, file: &str, edition: Edition) -> Result<Vec<Phrase>, Status> {
+    let rules = if edition == Edition::Release3 { Rules::Stored } else { Rules::Current };
     check_size(file)?;
     let params = params(file).await?;
     let known_value = |param: &TemplateParam| param.default.clone().or_else(|| param.one_of.first().cloned());
@@ -358,7 +367,8 @@ pub async fn check_template(state: &State, file: &str, may_be_legacy: bool) -> R
             known_value(param).unwrap_or_else(|| sample(&param.r#type, sample_string).to_owned())
         };
         let params = params.iter().map(|param| (param.name.clone(), value(param))).collect();
-        check_as(state, Source { file: file.to_owned(), is_pipeline: true, params, ..Source::default() }, rules).await
+        let source = Source { file: file.to_owned(), is_pipeline: true, params, edition, ..Source::default() };
+        check_as(state, source, rules).await
     };
 
     if params.iter().all(|param| known_value(param).is_some()) {
@@ -379,7 +389,7 @@ pub async fn check_template(state: &State, file: &str, may_be_legacy: bool) -> R
         };
 
         let (sample_advice, mut errors): (BTreeSet<_>, _) =
-            phrases.into_iter().partition(|(kind, _)| *kind == RemarkKind::Advice);
+            phrases.into_iter().partition(|(kind, _)| *kind != RemarkKind::Invalid);
         advice.extend(sample_advice);
         if let Some(earlier_errors) = &common_errors {
             errors.retain(|phrase| earlier_errors.contains(phrase));
@@ -420,6 +430,8 @@ pub enum RemarkKind {
     Invalid,
     /// The definition runs, but probably not as intended.
     Advice,
+    /// The definition runs by older rules, and today's would run it differently.
+    OldRules,
     /// A schedule does not follow the newest version of its template.
     HeldBack,
     /// Information that is reported only when it changes, such as the template version in use.
@@ -487,20 +499,20 @@ pub async fn inspect(handle: &Handle, state: &State, scope: &Scope) -> BTreeSet<
 }
 
 async fn template_phrases(handle: &Handle, state: &State, name: &str) -> Vec<Phrase> {
-    let check = async |may_be_legacy| {
-        let checked =
-            async { check_template(state, &templates::file(handle, state, name).await?, may_be_legacy).await };
+    let check = async |edition| {
+        let checked = async { check_template(state, &templates::file(handle, state, name).await?, edition).await };
         checked.await.unwrap_or_else(|status| vec![refused(&status)])
     };
 
-    let phrases = check(false).await;
+    let edition = templates::find(state, name).map_or_default(TemplateVersion::edition);
+    let phrases = check(edition.max(Edition::Release8)).await;
     let is_refused = phrases.iter().any(|(kind, _)| *kind == RemarkKind::Invalid);
-    if !is_refused || templates::find(state, name).is_ok_and(|version| version.current_dialect().is_some()) {
+    if !is_refused || edition != Edition::Release3 {
         return phrases;
     }
 
     // A template stored by an earlier release may still be valid under that release's rules.
-    let by_old_rules = check(true).await;
+    let by_old_rules = check(edition).await;
     if by_old_rules.iter().any(|(kind, _)| *kind == RemarkKind::Unchecked) {
         return by_old_rules;
     }
@@ -570,7 +582,8 @@ async fn inspect_schedule(
         Ok(missing) => phrases.extend(missing.phrases()),
         Err(status) => {
             // The file is invalid by the current rules, but may still run by those of the release that stored it.
-            let is_valid_by_old_rules = !source.has_current_dialect && check_stored(state, source).await.is_ok();
+            let is_valid_by_old_rules =
+                source.edition == Edition::Release3 && check_stored(state, source).await.is_ok();
             if !is_valid_by_old_rules {
                 return Err(status);
             }

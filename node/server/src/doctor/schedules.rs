@@ -10,6 +10,7 @@ use hodei_state::{
     State,
     ids::{JobId, WallTime},
     schedule::{Health, RunResult, Schedule},
+    template::Edition,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -73,8 +74,8 @@ pub struct Definitions {
 #[derive(Default)]
 struct Inspection {
     definitions_hash: Option<u128>,
-    /// Each template's name and newest version, and whether that version has the current dialect.
-    templates: BTreeSet<(String, u32, bool)>,
+    /// Each template's name and newest version, and that version's edition.
+    templates: BTreeSet<(String, u32, Edition)>,
     remarks: BTreeSet<Remark>,
 }
 
@@ -91,7 +92,7 @@ impl Definitions {
         let definitions_hash = Some(state.definitions_hash());
         let newest = |name: &str| {
             let version = state.template_versions(name).next_back()?;
-            Some((name.to_owned(), version.version, version.current_dialect().is_some()))
+            Some((name.to_owned(), version.version, version.edition()))
         };
         let templates: BTreeSet<_> = state.templates().filter_map(|template| newest(&template.name)).collect();
 
@@ -124,6 +125,7 @@ impl Definitions {
 fn finding_for_remark(Remark { noun, name, kind, message }: Remark) -> Option<Finding> {
     let (code, severity) = match (kind, noun) {
         (RemarkKind::Fact | RemarkKind::Advice | RemarkKind::Unchecked, _) => return None,
+        (RemarkKind::OldRules, _) => ("old_pipeline_rules", Notice),
         (RemarkKind::HeldBack, _) => ("schedule_held_back", Notice),
         (RemarkKind::Invalid, "schedule") => ("schedule_invalid", Warning),
         // A notice suffices, because any schedule that uses the template gets its own warning.

@@ -175,6 +175,8 @@ command_fields! {
         4, level 5, pub TEAM: String;
         /// As [`PutTemplate::CURRENT_DIALECT`].
         5, level 5, pub CURRENT_DIALECT: ();
+        /// As [`PutTemplate::SECOND_VERSION`].
+        6, level 9, pub SECOND_VERSION: ();
     };
     PutLimit in PutLimit(command) => command.extensions, PutLimit {
         /// The resource bounds to change. `None`: unlimited.
@@ -194,6 +196,8 @@ command_fields! {
         1, level 5, pub TEAM: String;
         /// See [`crate::template::TemplateVersion::CURRENT_DIALECT`].
         2, level 5, pub CURRENT_DIALECT: ();
+        /// See [`crate::template::TemplateVersion::SECOND_VERSION`].
+        3, level 9, pub SECOND_VERSION: ();
     };
     SettleDependencies in SettleDependencies { extensions } => extensions, Command {
         /// For [`Command::SettleDependencies`]: waiting pipelines that acquire their concurrency limits now, before the

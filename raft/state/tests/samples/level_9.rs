@@ -2,10 +2,14 @@
 //! next level gets its own.
 
 use hodei_state::{
-    command::{AccessCommand, Command, CreateToken, Envelope, NodeHello, OrderWorker, PutSecret},
+    command::{
+        AccessCommand, Command, CreateToken, Envelope, NodeHello, OrderWorker, PutSchedule, PutSecret, PutTemplate,
+    },
     extensions::Extensions,
     ids::{Caller, JobId, RequestId, Role, SecretId, TokenId, WorkerId},
+    schedule::{MissedRuns, Overlap, Timing},
     service::AnonymousPulls,
+    spec::Body,
 };
 
 use super::{ADMIN, History, level_8::services};
@@ -31,6 +35,7 @@ pub fn history() -> Vec<(u64, Envelope)> {
     let claim = Command::PinSelector { selector: "0123456789abcdef 1".to_owned(), extensions };
     history.push(ADMIN, claim.at_most_once(RequestId::of_key("tonight")));
     add_anonymous_pull(&mut history);
+    add_files_of_version_2(&mut history);
 
     let team = "vision".to_string();
     history.push(
@@ -46,6 +51,23 @@ pub fn history() -> Vec<(u64, Envelope)> {
     };
     history.push(ADMIN, invite.into());
     history.entries
+}
+
+/// A template and a schedule whose files need no `version`.
+fn add_files_of_version_2(history: &mut History) {
+    let name = "release".to_owned();
+    let file = Body::Inline(b"file".to_vec());
+    let extensions =
+        Extensions::default().with(PutTemplate::CURRENT_DIALECT, &()).with(PutTemplate::SECOND_VERSION, &());
+    let put = PutTemplate { name: name.clone(), digest: [9; 32], file: file.clone(), extensions };
+    history.push(ADMIN, Command::PutTemplate(Box::new(put)));
+
+    let (cron, timezone) = ("0 2 * * *".to_owned(), "UTC".to_owned());
+    let timing = Timing { cron, timezone, missed: MissedRuns::Latest, overlap: Overlap::Skip };
+    let extensions =
+        Extensions::default().with(PutSchedule::CURRENT_DIALECT, &()).with(PutSchedule::SECOND_VERSION, &());
+    let put = PutSchedule { name, timing, next: None, work: file, extensions };
+    history.push(ADMIN, Command::PutSchedule(Box::new(put)));
 }
 
 /// A new secret of a registry, and a worker whose image is pulled without it.

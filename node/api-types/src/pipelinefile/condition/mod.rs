@@ -7,7 +7,7 @@ use hodei_state::condition::{Condition, PATTERNS_LEVEL, Predicate, matches};
 
 use self::syntax::{Expression, Operator, Word};
 use super::{
-    Comparison, RunWhen, Version,
+    Comparison, RunWhen,
     budget::Cost,
     params::Kind,
     references::{self, Reference},
@@ -45,8 +45,7 @@ impl From<String> for ConditionError {
 }
 
 /// Evaluates one expression of `if` as far as possible, and adds the upstream jobs whose values it reads to `used`.
-/// Returns the expression's `&&` terms, and a message if it has a likely mistake. The caller reports that message as an
-/// error in a version 2 file, and as a warning in version 1.
+/// Returns the expression's `&&` terms, and a message if it has a likely mistake. The caller rejects such an expression.
 ///
 /// # Errors
 /// The expression is invalid, or a value has the wrong type.
@@ -233,9 +232,6 @@ impl Evaluator<'_> {
     fn warn_if_not_in_matrix(&self, key: &str, value: &str) {
         // `scope.all` is filled only for a job's first combination, so the check runs once per job.
         let Some(first) = self.scope.all.first() else { return };
-        if self.scope.params.diagnostics.version != Version::Second {
-            return;
-        }
 
         let mut variables = self.scope.all.iter().flat_map(|combination| &combination.values);
         if !variables.any(|variable| *variable.key == *key && variable.value == value) {
@@ -246,7 +242,7 @@ impl Evaluator<'_> {
 
     /// Evaluates `text matches pattern`, or defers it to run time if `text` is the value of an upstream job.
     fn matches(&mut self, text: &str, pattern: &str, is_negated: bool) -> Result<Part, ConditionError> {
-        self.scope.params.diagnostics.level.update(|level| level.max(PATTERNS_LEVEL));
+        self.scope.params.diagnostics.require_level(PATTERNS_LEVEL);
 
         if let Some(other) = references::literals(pattern).flat_map(str::chars).find(|c| "?[]{}|^$\\".contains(*c)) {
             return Err(format!("expected a pattern without {other}: only * has a meaning").into());

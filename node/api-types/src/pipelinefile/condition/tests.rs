@@ -1,5 +1,6 @@
 use std::collections::BTreeMap;
 
+use hodei_state::template::Edition;
 use proptest::prelude::*;
 use serde_json::json;
 
@@ -37,7 +38,7 @@ fn a_condition_means_what_it_says() {
         ("!${params.dry}", false),
         ("${params.odd} == \"a' || b == b\"", true),
         ("'${params.odd}' == a", false),
-        ("${params.stage} x == dev x", true),
+        ("'${params.stage} x' == 'dev x'", true),
         ("${a.v} == 010", false),
         ("${a.v} > ${params.n} && 11 > ${a.v}", true),
         ("${a.v} == 10 || ${a.missing} == 1", true),
@@ -76,7 +77,9 @@ fn what_is_not_understood_is_refused() {
 
 #[test]
 fn a_stored_file_keeps_running_but_a_wrong_value_is_refused() {
-    let stored = |condition| runs(&parse_stored(&file(condition), &BTreeMap::new()).map_err(|bad| bad.to_string())?);
+    let stored = |condition| {
+        runs(&parse_stored(&file(condition), &BTreeMap::new(), Edition::Release3).map_err(|bad| bad.to_string())?)
+    };
     assert_eq!(stored("${params.dry} != True"), Ok(true));
     assert_eq!(stored("${a.v} != it's"), Ok(true));
     assert!(stored("${params.stage} > 1 && ${params.n} != 1").is_err());

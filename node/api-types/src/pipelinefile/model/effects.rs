@@ -120,8 +120,7 @@ fn generate(random: &mut Random) -> (String, Site) {
         "jobs.page = {depends_on = 'smoke', if = 'failure'}\njobs.rollback = {depends_on = 'page', undoes = 'deploy'}",
     ]);
     let file = format!(
-        "version = 2
-        name = 'release'
+        "name = 'release'
         defaults = {{run = 'x', retry.infrastructure = 0}}
         jobs.start = {{}}
         jobs.test = {{}}

@@ -58,7 +58,7 @@ struct Release {
 }
 
 fn run_of(jobs: &str) -> Run {
-    let file = format!("version = 2\nname = 'p'\ndefaults.run = 'x'\n[jobs]\n{jobs}");
+    let file = format!("name = 'p'\ndefaults.run = 'x'\n[jobs]\n{jobs}");
     let source = PipelineSource { replace: "main".to_owned(), ..PipelineSource::default() };
     Run::new(parse(&file, &BTreeMap::new()).unwrap(), source).unwrap()
 }

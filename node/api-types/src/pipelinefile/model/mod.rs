@@ -78,7 +78,7 @@ fn runs_of_level_5_keep_their_rules() {
 }
 
 #[test]
-fn files_without_a_version_run_as_at_level_4() {
+fn stored_files_without_a_version_run_as_at_level_4() {
     assert_no_fault(Setting { level: FEATURE_LEVEL, is_second_version: false, has_promises: false });
 }
 

@@ -20,7 +20,7 @@ use super::cluster::{ADMIN, Cluster, NODE};
 use crate::pipelinefile::{Plan, Repair, Run, parse};
 
 fn plan_of(jobs: &str) -> Plan {
-    parse(&format!("version = 2\nname = 'p'\ndefaults.run = 'x'\n[jobs]\n{jobs}"), &BTreeMap::new()).unwrap()
+    parse(&format!("name = 'p'\ndefaults.run = 'x'\n[jobs]\n{jobs}"), &BTreeMap::new()).unwrap()
 }
 
 /// The newest run of a file.
@@ -262,7 +262,7 @@ fn a_rollback_of_very_many_jobs_is_accepted_and_assumed_to_have_work() {
     let undone = ["deploy"; 11];
     let jobs =
         format!("deploy.matrix.n = {numbers:?}\nback = {{depends_on = '*', if = 'failure', undoes = {undone:?}}}");
-    let plan = parse(&format!("version = 2\nname = 'p'\ndefaults.run = 'x'\n[jobs]\n{jobs}"), &BTreeMap::new());
+    let plan = parse(&format!("name = 'p'\ndefaults.run = 'x'\n[jobs]\n{jobs}"), &BTreeMap::new());
     let run = Run::new(plan.unwrap(), PipelineSource::default()).unwrap();
     let submissions = run.submissions(PipelineId(1), FEATURE_LEVEL).unwrap();
     let undoes = submissions.into_iter().find_map(|it| it.undoes).unwrap();

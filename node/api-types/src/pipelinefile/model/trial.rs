@@ -16,6 +16,7 @@ use hodei_state::{
     ids::{AttemptRef, JobId, PipelineId},
     job::JobState,
     mark::Mark,
+    template::Edition,
 };
 
 use super::{
@@ -23,7 +24,7 @@ use super::{
     generate::Random,
     reference::{If, Job, Reference, Status},
 };
-use crate::pipelinefile::{Plan, Repair, Run, parse};
+use crate::pipelinefile::{Plan, Repair, Run, parse_stored};
 
 pub type Checked = Result<(), String>;
 /// What the jobs that have run have made, by position and task: a hash of all that their ancestors had made.
@@ -57,7 +58,8 @@ pub struct Trial {
 
 impl Trial {
     pub fn new(file: String, reference: Reference, replace: &str) -> Self {
-        let plan = parse(&file, &BTreeMap::new()).unwrap_or_else(|bad| panic!("{bad}\n{file}"));
+        let plan =
+            parse_stored(&file, &BTreeMap::new(), Edition::Release8).unwrap_or_else(|bad| panic!("{bad}\n{file}"));
         let source = PipelineSource { replace: replace.to_owned(), ..PipelineSource::default() };
         let (run, (runs, newest, made, have_run)) = (Run::new(plan.clone(), source).unwrap(), Default::default());
         Self { file, first: reference.clone(), reference, runs, run, has_faults: true, plan, newest, made, have_run }

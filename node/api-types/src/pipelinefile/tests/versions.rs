@@ -1,16 +1,31 @@
-//! What version 2 refuses, the warnings without it, and the keys for a CI. The model has the rules for failures and
+//! What a new file may not have, what stored files keep, and the keys for a CI. The model has the rules for failures and
 //! retries.
 
 use super::*;
 
-fn in_version(version: &str, jobs: &str) -> Result<Plan, JobFileError> {
+fn file(jobs: &str) -> String {
     let params = "params.branch = {type = 'string', default = 'release/1'}
         params.site = {type = 'string', one_of = ['eu', 'us'], default = 'eu'}";
-    read(&format!("{version}\nname = 'p'\n{params}\n{jobs}"))
+    format!("name = 'p'\n{params}\n{jobs}")
+}
+
+/// The plan of a file that release 0.8.0 has stored.
+fn stored(jobs: &str) -> Plan {
+    parse_stored(&file(jobs), &BTreeMap::new(), Edition::Release8).unwrap()
 }
 
 #[test]
-fn what_version_2_refuses_is_a_warning_without_it() {
+fn only_a_stored_file_may_have_version_1() {
+    let version = |key: &str| read(&file(&format!("{key}\njobs.a.run = 'x'"))).map(|plan| plan.version).ok();
+    assert_eq!(["", "version = 2"].map(version), [Some(Version::Second); 2]);
+    assert_eq!(["version = 1", "version = 3"].map(version), [None; 2]);
+
+    let version = |key: &str| stored(&format!("{key}\njobs.a.run = 'x'")).version;
+    assert_eq!(["", "version = 1", "version = 2"].map(version), [Version::First, Version::First, Version::Second]);
+}
+
+#[test]
+fn what_a_new_file_may_not_have_is_a_difference_in_a_stored_one() {
     for (keys, field) in [
         ("run = 'x', if = '${params.branch} != release/*'", "jobs.a.if"),
         ("run = 'x', if = '${params.site} == EU'", "jobs.a.if"),
@@ -21,39 +36,44 @@ fn what_version_2_refuses_is_a_warning_without_it() {
         ("run = 'deploy ${params.site}'", "jobs.a.run"),
     ] {
         let jobs = format!("jobs.a = {{{keys}}}");
-        assert!(in_version("version = 2", &jobs).unwrap_err().to_string().contains(field), "{keys}");
-        let warnings = in_version("", &jobs).unwrap().warnings;
-        assert!(matches!(&warnings[..], [one] if one.starts_with(field) && one.contains("version")), "{warnings:?}");
+        assert!(read(&file(&jobs)).unwrap_err().to_string().contains(field), "{keys}");
+
+        let Plan { difference, warnings, .. } = stored(&jobs);
+        assert!(difference.unwrap().starts_with(field) && warnings.is_empty(), "{keys}");
     }
-    let mistyped =
-        in_version("version = 2", "jobs.a = {run = 'x', matrix.os = ['linux'], if = '${matrix.os} != linx'}");
+    assert_eq!(
+        script(&stored("jobs.a.run = '${params.site}'").jobs[0]),
+        "${params.site}",
+        "a value never becomes code"
+    );
+
+    let mistyped = read(&file("jobs.a = {run = 'x', matrix.os = ['linux'], if = '${matrix.os} != linx'}"));
     assert_eq!(mistyped.unwrap().warnings, ["jobs.a.if: matrix.os is never linx"]);
-    assert!(in_version("version = 3", "jobs.a.run = 'x'").unwrap_err().to_string().contains("version"));
 }
 
 #[test]
-fn a_warning_comes_only_where_the_versions_would_differ() {
-    let warnings = |second: &str, third: &str| {
+fn a_stored_file_has_a_difference_only_if_it_would_run_differently() {
+    let difference = |second: &str, third: &str| {
         let jobs = format!("jobs.a.run = 'x'\njobs.b = {{run = 'x', depends_on = 'a', {second}}}");
-        in_version("", &format!("{jobs}\njobs.c = {{run = 'x', depends_on = {third}}}")).unwrap().warnings.concat()
+        stored(&format!("{jobs}\njobs.c = {{run = 'x', depends_on = {third}}}")).difference.unwrap_or_default()
     };
-    assert!(warnings("if = 'always'", "'b'").contains("c runs if a fails and b succeeds"));
-    assert!(warnings("if = 'failure'", "'b'").contains("c also runs if the failure handler b is skipped"));
-    assert!(warnings("allow_failure = true", "'b'").contains("keeps the old result of c"));
-    assert_eq!(warnings("if = 'always'", "['a', 'b']") + &warnings("if = 'success'", "'b'"), "");
+    assert_eq!(difference("if = 'always'", "'b'"), "c runs if a fails and b succeeds");
+    assert_eq!(difference("if = 'failure'", "'b'"), "c also runs if the failure handler b is skipped");
+    assert!(difference("allow_failure = true", "'b'").contains("keeps the old result of c"));
+    assert_eq!(difference("if = 'always'", "['a', 'b']") + &difference("if = 'success'", "'b'"), "");
 }
 
 #[test]
 fn matches_takes_a_pattern() {
     let runs = |condition: &str| {
-        let plan = in_version("version = 2", &format!("jobs.a = {{run = 'x', if = {condition:?}}}")).unwrap();
+        let plan = read(&file(&format!("jobs.a = {{run = 'x', if = {condition:?}}}"))).unwrap();
         plan.jobs[0].when != RunWhen::Never
     };
     assert!(runs("${params.branch} matches 'release/*'") && runs("!(${params.branch} matches 'release')"));
     assert!(!runs("${params.branch} matches '*/2'") && !runs("${params.branch} == 'release/*'"));
     for (pattern, is_ok) in [("main|next", false), ("release/.*", false), ("v.+", false), ("v1.*", true)] {
         let job = format!(r#"jobs.a = {{run = 'x', if = "${{params.branch}} matches '{pattern}'"}}"#);
-        assert_eq!(in_version("", &job).is_ok(), is_ok, "{pattern}");
+        assert_eq!(read(&file(&job)).is_ok(), is_ok, "{pattern}");
     }
 }
 
@@ -71,12 +91,12 @@ jobs: {a: *common}";
 }
 
 #[test]
-fn undoes_names_jobs_of_a_file_of_version_2() {
-    let jobs =
-        |undoes: &str| format!("jobs.a = {{run = 'x', matrix.n = [1, 2]}}\njobs.b = {{run = 'x', undoes = {undoes}}}");
-    let undoes = |version, undoes| in_version(version, &jobs(undoes)).map(|plan| plan.jobs[2].undoes.clone());
-    assert_eq!(undoes("version = 2", "['a', 'a/2']").unwrap(), Some(vec![0..2, 1..2]));
-    assert_eq!(undoes("version = 2", "[]").unwrap(), Some(Vec::new()));
-    assert!(undoes("version = 2", "['c']").unwrap_err().to_string().contains("jobs.b.undoes[0]"));
-    assert!(undoes("", "[]").unwrap_err().to_string().contains("version = 2"));
+fn undoes_names_jobs_of_the_file() {
+    let plan = |undoes: &str| {
+        read(&file(&format!("jobs.a = {{run = 'x', matrix.n = [1, 2]}}\njobs.b = {{run = 'x', undoes = {undoes}}}")))
+    };
+    assert_eq!(plan("['a', 'a/2']").unwrap().jobs[2].undoes, Some(vec![0..2, 1..2]));
+    assert_eq!(plan("[]").unwrap().jobs[2].undoes, Some(Vec::new()));
+    assert_eq!(plan("[]").unwrap().feature_level(), SECOND_VERSION_LEVEL);
+    assert!(plan("['c']").unwrap_err().to_string().contains("jobs.b.undoes[0]"));
 }

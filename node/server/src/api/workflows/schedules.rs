@@ -27,7 +27,7 @@ use hodei_state::{
     ids::{Caller, JobId, PipelineId, WallTime},
     schedule::{Run, RunResult, Schedule, TRACKING_LEVEL, Timing, run_id},
     spec::Body,
-    template::DIALECT_LEVEL,
+    template::{DIALECT_LEVEL, SECOND_VERSION_LEVEL},
 };
 use prost::Message as _;
 use tonic::{Code, Status};
@@ -105,6 +105,9 @@ impl Schedules {
         let mut extensions = with_team(extensions, PutSchedule::TEAM, &team)?;
         if state.feature_level() >= DIALECT_LEVEL {
             extensions = extensions.with(PutSchedule::CURRENT_DIALECT, &());
+        }
+        if state.feature_level() >= SECOND_VERSION_LEVEL {
+            extensions = extensions.with(PutSchedule::SECOND_VERSION, &());
         }
         if !uploads.is_empty() {
             extensions = extensions.with(PutSchedule::BUNDLES, &uploads);
@@ -366,7 +369,7 @@ impl Schedules {
         }
 
         // A pipeline takes the path of `pipeline run`, which handles dry runs itself.
-        let Source { file, params, bundles, template, author, has_current_dialect, .. } = source;
+        let Source { file, params, bundles, template, author, edition, .. } = source;
         let template = template.map_or_default(|(name, version)| format!("{name}@{version}"));
         let request = RunPipelineRequest {
             id: PipelineId(id).to_string(),
@@ -378,7 +381,7 @@ impl Schedules {
             ..RunPipelineRequest::default()
         };
         self.pipelines
-            .run_scheduled(call, request, env, StoredFileOptions { author, has_current_dialect, is_dry_run })
+            .run_scheduled(call, request, env, StoredFileOptions { author, edition, is_dry_run })
             .await
             .map(|_| RunResult::Pipeline)
     }

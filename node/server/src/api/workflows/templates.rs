@@ -15,7 +15,7 @@ use hodei_state::{
     extensions::Extensions,
     outcome::Outcome,
     spec::Body,
-    template::DIALECT_LEVEL,
+    template::{DIALECT_LEVEL, Edition, SECOND_VERSION_LEVEL},
 };
 use sha2::{Digest as _, Sha256};
 use tonic::Status;
@@ -45,11 +45,15 @@ impl Templates {
     pub async fn put_template(&self, call: Call, request: PutTemplateRequest) -> Result<PutTemplateResponse, Status> {
         let PutTemplateRequest { name, file, team } = request;
         let View { state, .. } = call.view(&self.handle, false).await?;
-        let file_warnings = definitions::check_template(&state, &file, false).await?;
+        let file_warnings =
+            definitions::check_template(&state, &file, Edition::at_level(state.feature_level())).await?;
 
         let mut extensions = with_team(Extensions::default(), PutTemplate::TEAM, &team)?;
         if state.feature_level() >= DIALECT_LEVEL {
             extensions = extensions.with(PutTemplate::CURRENT_DIALECT, &());
+        }
+        if state.feature_level() >= SECOND_VERSION_LEVEL {
+            extensions = extensions.with(PutTemplate::SECOND_VERSION, &());
         }
         let file_warnings: Vec<_> =
             file_warnings.iter().map(|(_, phrase)| format!("template {name} {phrase}")).collect();

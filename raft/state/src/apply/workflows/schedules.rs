@@ -70,7 +70,9 @@ impl State {
         self.write_schedule(schedule.with(Schedule::TEAM, &team).with(Schedule::TRANSFERRED, &cleared_flag));
 
         let dialect = put.extensions.has(PutSchedule::CURRENT_DIALECT).then_some(());
-        let work = ScheduledWork::new(put.work.clone(), &bundles).with(ScheduledWork::CURRENT_DIALECT, &dialect);
+        let work = ScheduledWork::new(put.work.clone(), &bundles)
+            .with(ScheduledWork::CURRENT_DIALECT, &dialect)
+            .with(ScheduledWork::SECOND_VERSION, &put.extensions.has(PutSchedule::SECOND_VERSION).then_some(()));
         self.write_work(&put.name, work);
         if self.feature_level() >= RETENTION_LEVEL {
             for digest in &bundles {

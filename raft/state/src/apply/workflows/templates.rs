@@ -12,7 +12,7 @@ use crate::{
         provider::name_key,
         schedule::{TRACKING_LEVEL, check_name},
         spec::Body,
-        template::{MAX_TEMPLATES, MAX_VERSIONS, Template, TemplateVersion},
+        template::{Edition, MAX_TEMPLATES, MAX_VERSIONS, Template, TemplateVersion},
     },
     state::State,
 };
@@ -37,13 +37,17 @@ impl State {
         let caller_runs_newest =
             || self.version_for(context.caller, &put.name, None).is_some_and(|file| file.version == newest);
         let dialect = put.extensions.get(PutTemplate::CURRENT_DIALECT)?;
+        let second_version = put.extensions.get(PutTemplate::SECOND_VERSION)?;
+        let with_edition = |file: TemplateVersion| {
+            file.with(TemplateVersion::CURRENT_DIALECT, &dialect).with(TemplateVersion::SECOND_VERSION, &second_version)
+        };
         if let Some(last) = last.filter(|last| last.digest == put.digest).cloned()
             && (self.feature_level() < TRACKING_LEVEL || caller_runs_newest())
         {
-            // If the same file has now been validated with the current syntax, mark the stored version accordingly.
-            let gains_dialect = dialect > last.current_dialect();
-            if gains_dialect && let Some(template) = self.template(&put.name).cloned() {
-                self.write_template(template, last.with(TemplateVersion::CURRENT_DIALECT, &dialect));
+            // If the same file has now been validated by newer rules, mark the stored version accordingly.
+            let is_newer = Edition::from_marks(dialect, second_version) > last.edition();
+            if is_newer && let Some(template) = self.template(&put.name).cloned() {
+                self.write_template(template, with_edition(last));
             }
             return Ok(Outcome::TemplatePut { version: newest, existing: true });
         }
@@ -70,7 +74,7 @@ impl State {
 
         self.write_template(
             Template { name: put.name.clone(), newest: version, extensions }.with(Template::TEAM, &team),
-            file.with(TemplateVersion::CURRENT_DIALECT, &dialect),
+            with_edition(file),
         );
         if let Some(old) = version.checked_sub(MAX_VERSIONS) {
             self.delete_version(&put.name, old);

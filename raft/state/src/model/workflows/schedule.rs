@@ -184,6 +184,8 @@ row_fields!(ScheduledWork {
     1, level 4, BUNDLES: Vec<Digest>;
     /// See [`crate::template::TemplateVersion::CURRENT_DIALECT`].
     2, level 5, pub(crate) CURRENT_DIALECT: ();
+    /// See [`crate::template::TemplateVersion::SECOND_VERSION`].
+    3, level 9, pub(crate) SECOND_VERSION: ();
 });
 
 impl ScheduledWork {

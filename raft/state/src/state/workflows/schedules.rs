@@ -6,18 +6,17 @@ use crate::model::{
     provider::name_key,
     schedule::{NAME_VARIABLE, Schedule, ScheduledWork, TRACKING_LEVEL, run_id},
     spec::{Body, decode_execution},
+    template::Edition,
 };
 use crate::state::{State, index::BundleUse};
 
 pub(in crate::state) const MINUTE_MS: u64 = 60_000;
 
 impl State {
-    /// Whether a schedule's pipeline file must be parsed with the current syntax, without falling back to the syntax of
-    /// release 0.3.0.
-    pub fn has_current_dialect(&self, schedule: &str) -> bool {
-        self.scheduled_work
-            .get(&name_key(schedule))
-            .is_some_and(|work| work.extensions.has(ScheduledWork::CURRENT_DIALECT))
+    /// The rules by which a schedule's own file is read.
+    pub fn schedule_edition(&self, schedule: &str) -> Edition {
+        let mark = |field| self.scheduled_work.get(&name_key(schedule))?.extensions.stored(field);
+        Edition::from_marks(mark(ScheduledWork::CURRENT_DIALECT), mark(ScheduledWork::SECOND_VERSION))
     }
 
     pub fn schedule(&self, name: &str) -> Option<&Schedule> {

@@ -3,7 +3,7 @@
 use async_recursion::async_recursion as boxed;
 use hodei_api_types::{
     convert::{checkpoints, from_proto},
-    pipelinefile::{self, Plan, PlannedJob, Repair, Run, Version},
+    pipelinefile::{self, Plan, PlannedJob, Repair, Run},
 };
 use hodei_common::blocking::Budget;
 use hodei_proto::v1::{PipelineSource, RetryPipelineRequest, RetryPlan, RunPipelineResponse};
@@ -14,6 +14,7 @@ use hodei_state::{
     dependencies::{REPAIR_LEVEL, planned_job_id},
     ids::Caller,
     pipeline::{Pipeline, PipelineState},
+    template::Edition,
 };
 use tonic::Status;
 
@@ -102,7 +103,7 @@ impl Pipelines {
 
         let retry = Some(describe_plan(&run));
         let new = NewPipeline { id, idempotency_key: None, team: "", charged_team: "" };
-        let options = StoredFileOptions { author: None, has_current_dialect: true, is_dry_run: request.dry_run };
+        let options = StoredFileOptions { author: None, edition: Edition::Current, is_dry_run: request.dry_run };
         let answer = self.start(call, new, run, Some(options)).await?;
         if !request.dry_run {
             audit::record_created(&answer.id);
@@ -308,11 +309,10 @@ fn check_group(state: &State, caller: Caller, old: &Pipeline) -> Result<(), Stat
 /// Warns about failure handlers that ran, and do not declare in `undoes` which jobs they revert. Such a handler may
 /// have reverted a successful job, which the retry does not repeat.
 fn handler_warnings(run: &Run) -> Vec<String> {
-    let version = if run.plan.version == Version::Second { "" } else { " (in a file of version 2)" };
     let warning = |handler| {
         format!(
             "handler {handler} ran without `undoes`, and this retry keeps earlier results. If the handler undid a job, repeat that job \
-             with --from or --all. To avoid this warning, list such jobs in `undoes`{version}, or give it an empty list"
+             with --from or --all. To avoid this warning, list such jobs in `undoes`, or give it an empty list"
         )
     };
     run.handlers_without_undoes.iter().take(MAX_HANDLERS_NAMED).map(warning).collect()

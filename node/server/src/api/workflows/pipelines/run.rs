@@ -39,6 +39,7 @@ use hodei_state::{
     outcome::Outcome,
     pipeline::Pipeline,
     spec::Body,
+    template::Edition,
     validate,
 };
 use prost::Message as _;
@@ -76,8 +77,7 @@ const MAX_STORED_WARNINGS: usize = 100;
 pub struct StoredFileOptions {
     /// See [`templates::author`].
     pub author: Option<Caller>,
-    /// If false, the file may be parsed by the rules of release 0.3.0.
-    pub has_current_dialect: bool,
+    pub edition: Edition,
     /// Only check whether the run would be accepted, and write nothing.
     pub is_dry_run: bool,
 }
@@ -192,13 +192,12 @@ impl Pipelines {
             let version = templates::find(&state, &pinned)?;
             file = templates::text(&self.handle, version).await?;
             let author = templates::author(version, &template);
-            let has_current_dialect = version.current_dialect().is_some();
-            stored = Some(StoredFileOptions { author, has_current_dialect, is_dry_run: false });
+            stored = Some(StoredFileOptions { author, edition: version.edition(), is_dry_run: false });
             template = format!("{}@{}", template.split('@').next().unwrap_or_default(), version.version);
         }
 
         check_size(&file)?;
-        let may_be_legacy = stored.is_some_and(|stored| !stored.has_current_dialect);
+        let edition = stored.map_or(Edition::Current, |stored| stored.edition);
         let source = PipelineSource {
             file,
             params,
@@ -213,7 +212,7 @@ impl Pipelines {
         };
         let cluster_warnings = Arc::clone(&self.warnings);
         let expand_and_check = move || {
-            let run = expand(source, may_be_legacy)?;
+            let run = expand(source, edition)?;
             // A schedule was checked when it was put. Its runs continue even if the nodes have lost their command since.
             if run.plan.has_notifications() && !is_scheduled {
                 notifier::check_configured(&cluster_warnings)?;
@@ -230,7 +229,7 @@ impl Pipelines {
 
         if is_dry_run {
             let author = stored.and_then(|stored| stored.author);
-            stored = Some(StoredFileOptions { author, has_current_dialect: !may_be_legacy, is_dry_run });
+            stored = Some(StoredFileOptions { author, edition, is_dry_run });
         }
 
         let new = NewPipeline {
@@ -280,7 +279,7 @@ impl Pipelines {
         }
 
         // The pipeline was created below `ROLLBACK_LEVEL`. Its failure handlers may finish only if its file has
-        // `version = 2`.
+        // version 2.
         if is_handling_failure {
             let source = source(&self.handle, &state, id).await?;
             let version = Budget::Expansion.run(move || Some(pipelinefile::parse_graph(&source?).ok()?.version));
@@ -458,9 +457,8 @@ fn admit<'a>(large_runs: &'a Semaphore, run: &Run) -> Result<Option<SemaphorePer
 }
 
 /// Parses and expands the file of `source`, and adds the file's warnings to the source. Blocking.
-fn expand(mut source: PipelineSource, may_be_legacy: bool) -> Result<Run, Status> {
-    let parse = if may_be_legacy { pipelinefile::parse_stored } else { pipelinefile::parse };
-    let mut plan = parse(&source.file, &source.params).map_err(bad_file)?;
+fn expand(mut source: PipelineSource, edition: Edition) -> Result<Run, Status> {
+    let mut plan = pipelinefile::parse_stored(&source.file, &source.params, edition).map_err(bad_file)?;
     source.warnings = std::mem::take(&mut plan.warnings);
     Run::new(plan, source).map_err(bad_file)
 }
@@ -512,6 +510,7 @@ fn encode_source(run: &Run, team: &str, level: u32) -> Result<(Vec<u8>, [u8; 32]
     // The digest omits the fields that earlier releases do not store, so it is stable across an upgrade.
     let mut source = PipelineSource {
         is_current_dialect: false,
+        is_second_version: false,
         template: String::new(),
         warnings: Vec::new(),
         ..run.source.clone()
@@ -519,6 +518,7 @@ fn encode_source(run: &Run, team: &str, level: u32) -> Result<(Vec<u8>, [u8; 32]
     let digest = Sha256::new().chain_update(source.encode_to_vec()).chain_update(team).finalize().into();
 
     source.is_current_dialect = run.plan.dialect == Dialect::Current;
+    source.is_second_version = run.plan.version == Version::Second;
     source.template.clone_from(&run.source.template);
     if level >= STORED_WARNINGS_LEVEL {
         source.warnings = run.source.warnings.iter().take(MAX_STORED_WARNINGS).cloned().collect();
@@ -593,7 +593,7 @@ mod tests {
         let run = |script_bytes: usize| {
             let (script, parts) = ("x".repeat(script_bytes), Vec::from_iter(0..100));
             let file = format!("name = 'p'\njobs.a = {{run = '{script}', matrix = {{part = {parts:?}}}}}");
-            expand(PipelineSource { file, ..PipelineSource::default() }, false).unwrap()
+            expand(PipelineSource { file, ..PipelineSource::default() }, Edition::Current).unwrap()
         };
         let (small, large) = (run(1), run(200_000));
         let large_runs = Semaphore::new(1);
