@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 from ._errors import ConfigError
 from ._local import DevCluster
-from .api import _options, _patterns, _search, _submission, _target
+from .api import _options, _search, _submission, _target
 from .api._connection import Connection
 from .api._jobs import Job, Pipeline
 from .api._options import CallOptions, JobOptions, Notify, Sendable
@@ -127,7 +127,6 @@ class Cluster:
         _options.extend(spec, "outputs", _options.as_list(outputs))
         if exclude_outputs:
             _options.extend(spec, "exclude_outputs", _options.as_list(exclude_outputs))
-        _patterns.warn_of_unexpanded([*_options.as_list(outputs), *_options.as_list(exclude_outputs)])
 
         if isinstance(command, str):
             spec["command"] = {"script": {"content": command}}

@@ -84,6 +84,10 @@ async fn an_uploaded_tar_is_listed_and_downloaded() {
     assert!(cut["details"]["field"] == "body" && cut["message"].as_str().unwrap().contains("truncated"), "{cut}");
     assert_eq!(send("POST /bundles", &format!("Authorization: Bearer {reader}\r\n"), b"").await.status, 403);
 
+    let braces = json!({"command": "make", "spec": {"outputs": ["out/{a,b}"]}});
+    let refused = send("POST /jobs", JSON, braces.to_string().as_bytes()).await.json();
+    assert!(refused["message"].as_str().unwrap().contains("braces are not expanded"), "{refused}");
+
     let job = json!({"command": "make", "bundles": digests, "spec": {"outputs": ["out"]}});
     let job = send("POST /jobs", JSON, job.to_string().as_bytes()).await.json();
     assert_eq!(job["spec"]["bundles"], json!(digests), "{job}");

@@ -162,18 +162,22 @@ pub fn check_paths(files: &v1::JobFiles) -> Result<(), FieldError> {
     files.outputs.iter().enumerate().try_for_each(|(at, output)| pattern(format!("outputs[{at}].path"), &output.path))
 }
 
-/// Warns about shell syntax in a job's patterns, which Hodei does not expand. Each warning begins with its field.
-pub fn pattern_warnings(spec: &v1::JobSpec) -> Vec<String> {
-    let Some(files) = &spec.files else { return Vec::new() };
+/// Rejects shell syntax in the patterns of a new job. Hodei does not expand it, so the job would lose the files that
+/// were meant. Stored work keeps such patterns, and they match literally.
+pub fn check_shell_syntax(spec: &v1::JobSpec) -> Result<(), FieldError> {
+    let Some(files) = &spec.files else { return Ok(()) };
     let outputs = files.outputs.iter().map(|output| ("outputs", &output.path));
     let inputs = files.inputs.iter().map(|input| ("inputs", &input.path));
     let exclusions = files.excluded_outputs.iter().map(|pattern| ("exclude_outputs", pattern));
-    let patterns: BTreeSet<_> = outputs.chain(inputs).chain(exclusions).collect();
 
-    patterns
-        .into_iter()
-        .filter_map(|(field, text)| Some(format!("{field}: in `{text}`, {}", shell_syntax_advice(text)?)))
-        .collect()
+    for (field, pattern) in outputs.chain(inputs).chain(exclusions) {
+        if let Some(advice) = shell_syntax_advice(pattern) {
+            let expected =
+                format!("a pattern without shell syntax, not `{pattern}`: {advice}; `\\` escapes a character");
+            return Err(FieldError::new(field, expected));
+        }
+    }
+    Ok(())
 }
 
 fn shell_syntax_advice(pattern: &str) -> Option<&'static str> {

@@ -23,10 +23,7 @@ use super::{
     references::{self, Reference, Replacement},
     scope::{JobIndex, Scope},
 };
-use crate::{
-    convert::files::pattern_warnings,
-    jobfile::{FLAG_KEYS_LEVEL, Ids, JobFile, JobFileError, flag_keys, read},
-};
+use crate::jobfile::{FLAG_KEYS_LEVEL, Ids, JobFile, JobFileError, flag_keys, read};
 
 type Conditions = Vec<Condition<u32>>;
 
@@ -177,10 +174,6 @@ impl<'a> Job<'a> {
         }
         let dependencies: Vec<_> = dependencies.into_iter().collect();
 
-        // Report likely mistakes.
-        for warning in pattern_warnings(&spec) {
-            self.params.diagnostics.warn(self.path(&warning));
-        }
         if when == RunWhen::Failure && dependencies.is_empty() && !after_rest {
             let expected = "expected `depends_on` with the jobs whose failure it handles";
             self.params.diagnostics.reject(self.path("if"), "failure", expected)?;

@@ -37,7 +37,10 @@ use self::{
     scope::{JobIndex, Scope},
     version::Diagnostics,
 };
-use crate::jobfile::{Dialect, JobFileError, Notify, hidden, read, suggest, unique::Tree};
+use crate::{
+    convert::{files::check_shell_syntax, from_proto::FieldError},
+    jobfile::{Dialect, JobFileError, Notify, hidden, read, suggest, unique::Tree},
+};
 
 mod approval;
 mod budget;
@@ -204,10 +207,18 @@ pub fn parse_stored(text: &str, params: &BTreeMap<String, String>, edition: Edit
 
     let oldest = if edition == Edition::Current { Version::Second } else { Version::First };
     let parse = |text: &str, dialect| parse_in(text, params, dialect, oldest, Purpose::Start);
-    match hidden::parse_with_diagnosis(text, |text| parse(text, Dialect::Current)) {
+    let plan = match hidden::parse_with_diagnosis(text, |text| parse(text, Dialect::Current)) {
         Err(error) if edition == Edition::Release3 => parse(text, Dialect::Legacy).map_err(|_| error),
         parsed => parsed,
+    }?;
+
+    if edition == Edition::Current {
+        for job in &plan.jobs {
+            let locate = |bad: FieldError| FieldError::new(format!("jobs.{}.{}", job.name, bad.field), bad.expected);
+            check_shell_syntax(&job.spec).map_err(locate)?;
+        }
     }
+    Ok(plan)
 }
 
 /// Parses the file of an existing pipeline, by the rules with which it was started.

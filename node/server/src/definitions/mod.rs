@@ -11,7 +11,7 @@ use std::{
 
 use hodei_api_types::{
     convert::{
-        files::{add_bundles, digests, pattern_warnings},
+        files::{add_bundles, check_shell_syntax, digests},
         limits,
         templates::template_and_version,
     },
@@ -299,19 +299,20 @@ fn parse_pipeline_file(state: &State, source: &Source, rules: Rules) -> Result<P
 
 fn parse_job_file(source: &Source, rules: Rules) -> Result<ParsedFile, Status> {
     let mut feature_level = 0;
-    let mut warnings = Vec::new();
     if rules == Rules::Current {
         if !source.params.is_empty() {
             return Err(error::invalid("params", "none for a job file; pipeline files have parameters"));
         }
         let file = jobfile::parse(&source.file).map_err(bad_file)?;
         feature_level = file.feature_level();
-        warnings.extend(pattern_warnings(&file.into_spec()));
+        if source.edition == Edition::Current {
+            check_shell_syntax(&file.into_spec())?;
+        }
     }
 
     let jobs = vec![job_blocking(JobId(1), "", source, &Values::new())?];
     let has_notifications = jobs.iter().any(|job| job.notify.is_some());
-    Ok(ParsedFile { jobs, feature_level, warnings, difference: None, has_notifications })
+    Ok(ParsedFile { jobs, feature_level, warnings: Vec::new(), difference: None, has_notifications })
 }
 
 fn check_blocking(state: &State, source: &Source, rules: Rules) -> Result<Missing, Status> {

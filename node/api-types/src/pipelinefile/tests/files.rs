@@ -10,6 +10,21 @@ fn inputs(plan: &Plan, name: &str) -> Vec<String> {
 }
 
 #[test]
+fn shell_syntax_in_a_pattern_is_refused_unless_it_is_escaped_or_already_stored() {
+    let file = |pattern: &str| json!({ "name": "p", "jobs": { "a": { "run": "x", "outputs": pattern } } }).to_string();
+    let params = BTreeMap::new();
+
+    for pattern in ["*.{a,b}", "part{1..3}", "$OUT/a", "~/a", "!a"] {
+        let error = parse(&file(pattern), &params).unwrap_err().to_string();
+        assert!(error.starts_with("jobs.a.outputs: expected a pattern without shell syntax"), "{error}");
+        assert!(parse_stored(&file(pattern), &params, Edition::Release8).is_ok(), "{pattern}");
+    }
+    for pattern in [r"\{a,b}", r"A\$B.class", r"\~a", "a~", "[!a]", "{a}"] {
+        assert!(parse(&file(pattern), &params).is_ok(), "{pattern}");
+    }
+}
+
+#[test]
 fn an_input_from_a_matrix_has_a_folder_for_each_combination() {
     let file = r#"
         name = "p"

@@ -125,6 +125,7 @@ fn parse_submission(
     request: SubmitJobRequest,
     pipeline: Option<PipelineId>,
 ) -> Result<Submission, Status> {
+    request.job.iter().flat_map(|job| &job.spec).try_for_each(convert::files::check_shell_syntax)?;
     let submission = convert::submissions::submission(request, pipeline)?;
     if submission.notify.is_some() {
         notifier::check_configured(warnings)?;

@@ -10,7 +10,7 @@ use std::{
 
 use hodei_api_types::{
     convert::{
-        files::{add_bundles, upstream_jobs},
+        files::{add_bundles, check_shell_syntax, upstream_jobs},
         submissions::submission,
     },
     jobfile::{
@@ -497,8 +497,9 @@ fn validate(mut job: QueueJobRequest, placeholder_digests: &[String], spelling: 
         }
     }
 
+    let patterns = job.spec.iter().try_for_each(check_shell_syntax);
     let request = SubmitJobRequest { job: Some(job), ..SubmitJobRequest::default() };
-    submission(request, None).map_err(|bad| {
+    patterns.and_then(|()| submission(request, None)).map_err(|bad| {
         let bad = spelling.locate(JobFileError::from(bad));
         bad_file(&bad, bad.to_string())
     })?;
@@ -643,6 +644,7 @@ mod tests {
                 .contains("working_directory")
         );
         assert_eq!(submission(&["--output-file", "../a"]).unwrap_err().exit, 2);
+        assert_eq!(submission(&["--output-file", "*.{a,b}"]).unwrap_err().exit, 2);
         let outputs = submission(&["--optional-output-file", "b", "--output-file", "a"]).unwrap().unwrap().outputs;
         assert_eq!(
             outputs.iter().map(|output| (&*output.path, output.optional)).collect::<Vec<_>>(),

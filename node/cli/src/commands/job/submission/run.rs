@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures::{FutureExt as _, future::Fuse};
-use hodei_api_types::convert::{files::pattern_warnings, interactive};
+use hodei_api_types::convert::interactive;
 use hodei_common::retry::Backoff;
 use hodei_proto::v1::{
     Attended, GetSchedulingDecisionRequest, Job, JobSpec, JobState, SubmitJobRequest, TerminalSize, command,
@@ -116,9 +116,6 @@ impl Args {
 
         let uploads = self.options.uploads.clone();
         let mut request = self.options.submission(file, self.command)?;
-        if let Some(spec) = &request.spec {
-            output::warn(&pattern_warnings(spec));
-        }
         self.fetch.check(request.spec.as_ref().is_some_and(has_outputs))?;
         if let Some(spec) = &mut request.spec {
             // --here may have decided to forward stdin.

@@ -6,10 +6,7 @@ mod lines;
 use std::path::PathBuf;
 
 use hodei_api_types::{
-    convert::{
-        files::{pattern_warnings, upstream_jobs},
-        submissions::features,
-    },
+    convert::{files::upstream_jobs, submissions::features},
     json::SubmittedJob,
 };
 use hodei_proto::v1::{GetSchedulingDecisionRequest, JobSubmission, QueueJobResponse, SubmitJobRequest};
@@ -130,9 +127,6 @@ impl Args {
 
         let uploads = self.options.uploads.clone();
         let mut request = self.options.submission(file, self.command)?;
-        if let Some(spec) = &request.spec {
-            output::warn(&pattern_warnings(spec));
-        }
 
         let client = global.client()?;
         if self.dry_run {
