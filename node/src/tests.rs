@@ -38,8 +38,24 @@ fn the_help_of_each_command_has_an_example_of_it() {
 
 #[test]
 fn the_commands_and_flags_of_each_release_still_work() {
-    // A corrected result: with `missing`, a new pool never saw a newer `:latest`. Existing pools keep their policy.
-    let corrected = "hodei-node pool set --pull: is missing by default";
+    // These flags have lost their defaults: lists are whole, and an omitted setting keeps its value.
+    let corrected = [
+        "job list --limit: is 100",
+        "job tasks --limit: is 1000",
+        "pipeline get --limit: is 100",
+        "pipeline list --limit: is 100",
+        "secret uses --limit: is 100",
+        "pool set --idle: is 60s",
+        "pool set --jobs-per-worker: is 1",
+        "pool set --max: is 10",
+        "pool set --pull: is missing",
+        "pool set --slots: is 1",
+        "pool set --warm: is 0",
+        "schedule put --missed: is latest",
+        "schedule put --overlap: is skip",
+        "schedule put --timezone: is UTC",
+    ];
+    let corrected = corrected.map(|line| format!("hodei-node {line} by default")).join("\n");
     let offered = hodei_released::commands::describe(hodei_cli::help::arrange(Cli::command()));
     hodei_released::require("hodei-node.txt", &format!("{offered}\n{corrected}\n"));
     hodei_released::commands::require_uses("hodei-node", |words| Cli::try_parse_from(words).map(drop));

@@ -10,8 +10,12 @@ mod grpc;
 mod hints;
 #[path = "http/job_options.rs"]
 mod job_options;
+#[path = "http/lists.rs"]
+mod lists;
 #[path = "http/marks.rs"]
 mod marks;
+#[path = "http/partial_changes.rs"]
+mod partial_changes;
 
 use std::{
     net::{SocketAddr, TcpListener},

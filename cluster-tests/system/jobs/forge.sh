@@ -40,6 +40,7 @@ put_bridge() {
   local -A params=([servers]=$servers [image]=python:3.13 [team]=dev [kind]=gitea [url]=$gitea_url [repos]=$1)
   for param in "${@:2}"; do params[${param%%=*}]=${param#*=}; done
   for name in "${!params[@]}"; do flags+=(--param "$name=${params[$name]}"); done
+  for name in $(as forge schedule get "$schedule" -o json 2> /dev/null | jq -r '.work.params | keys[]'); do flags+=(--no-param "$name"); done
 
   as forge schedule put "$schedule" --cron "$leap_day" -f "$bridge/forge.yaml" --send "$bridge" --input-file "$identities/forge/ca.pem" \
     "${flags[@]}" > /dev/null

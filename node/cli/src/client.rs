@@ -1,6 +1,7 @@
 //! Creates a client from the global options.
 
 pub use hodei_client::Client;
+use hodei_client::pki::user::UserIdentity;
 
 use super::{Global, exit::Failure, identity::Target};
 
@@ -9,5 +10,10 @@ impl Global {
     pub fn client(&self) -> Result<Client, Failure> {
         let Target { servers, known, tls, .. } = Target::resolve(self)?;
         Ok(Client::new(servers, tls, self.request_timeout).with_known_servers(known))
+    }
+
+    /// The id of the user's identity.
+    pub fn caller_id(&self) -> Result<String, Failure> {
+        Ok(UserIdentity::read(&Target::resolve(self)?.identity)?.certificate.id().to_owned())
     }
 }

@@ -393,6 +393,13 @@ async fn workers_and_the_cluster_are_shown() {
     let path = format!("/api/v1/workers/{WORKER}");
     let (status, drained) = node.post(&format!("{path}/drain"), "", &json!({"deadline": "30m"})).await;
     assert_eq!((status.as_u16(), &drained["details"]["drain"]["requeue"]), (200, &json!(false)), "{drained}");
+
+    let deadline_after = async |body: Value| {
+        node.post(&format!("{path}/drain"), "", &body).await.1["details"]["drain"]["deadline"].take()
+    };
+    assert_eq!(deadline_after(json!({})).await, drained["details"]["drain"]["deadline"]);
+    assert!(deadline_after(json!({"reason": "fan"})).await.is_string());
+    assert!(deadline_after(json!({"let_finish": true})).await.is_null());
     let (_, undrained) = node.post(&format!("{path}/undrain"), "", &json!({})).await;
     assert_eq!(undrained["details"]["drain"], Value::Null);
 

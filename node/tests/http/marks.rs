@@ -7,12 +7,12 @@ use serde_json::json;
 use super::*;
 
 /// A node without workers, and its administrator.
-struct Admin {
-    started: Started,
+pub struct Admin {
+    pub started: Started,
 }
 
 impl Admin {
-    fn run(&self, line: &str) -> Output {
+    pub fn run(&self, line: &str) -> Output {
         let root = self.started.root.path();
         let mut command = Command::new(env!("CARGO_BIN_EXE_hodei-node"));
         command.env("HOME", root.join("home")).env("HODEI_IDENTITY", root.join("admin"));
@@ -20,13 +20,13 @@ impl Admin {
         command.args(shlex::split(line).unwrap()).output().unwrap()
     }
 
-    fn ok(&self, line: &str) -> String {
+    pub fn ok(&self, line: &str) -> String {
         let output = self.run(line);
         assert!(output.status.success(), "{line}: {output:?}");
         String::from_utf8(output.stdout).unwrap().trim().to_owned()
     }
 
-    fn json(&self, line: &str) -> Value {
+    pub fn json(&self, line: &str) -> Value {
         serde_json::from_str(&self.ok(&format!("-o json {line}"))).unwrap()
     }
 

@@ -35,6 +35,7 @@ pub fn schedule() -> Schedule {
             template: "release@4".into(),
             params: [("version".to_owned(), "1.4".to_owned())].into(),
             bundles: vec![bundle().digest],
+            bundle_sources: vec!["--send".into()],
         }),
         health: "refused".into(),
         failure: "job dump in the run of 2023-11-13T22:13:20Z: exit code 1".into(),

@@ -182,11 +182,17 @@ pub async fn put(
     } = new;
     let expect_success_within_ms = expect_success_within_ms.unwrap_or_default();
 
-    let top_level_work = ScheduledWork { file, template, params, bundles };
+    let top_level_work = ScheduledWork { file, template, params, bundles, bundle_sources: Vec::new() };
     let work = Some(match work {
         None => top_level_work,
         Some(NewWork { file, template, params, bundles }) if top_level_work == ScheduledWork::default() => {
-            ScheduledWork { file: file.unwrap_or_default(), template: template.unwrap_or_default(), params, bundles }
+            ScheduledWork {
+                file: file.unwrap_or_default(),
+                template: template.unwrap_or_default(),
+                params,
+                bundles,
+                ..top_level_work
+            }
         }
         Some(_) => return Err(HttpError::invalid("work", "either work, or file, template, params and bundles")),
     });

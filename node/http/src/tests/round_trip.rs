@@ -179,7 +179,7 @@ async fn a_put_of_what_was_read_changes_nothing() {
             file: file.into(),
             template: template.into(),
             params: [("value".into(), dice.text())].into(),
-            bundles: Vec::new(),
+            ..v1::ScheduledWork::default()
         };
         let v1::PutScheduleRequest { name, cron, timezone, missed, overlap, work, expect_success_within_ms, team } =
             v1::PutScheduleRequest {

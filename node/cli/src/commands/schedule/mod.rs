@@ -1,6 +1,7 @@
 //! `schedule …`: cron schedules for jobs and pipelines.
 
 mod get;
+mod kept;
 mod list;
 mod pause;
 mod put;
@@ -18,7 +19,7 @@ use crate::{Global, exit::CommandFuture};
     after_help = "Example:\n  hodei-node schedule put backup -f backup.toml --cron '30 2 * * *' --timezone Europe/Madrid"
 )]
 pub enum Command {
-    /// Create or replace a schedule
+    /// Create or change a schedule
     Put(Box<put::Args>),
     /// List schedules
     List(list::Args),

@@ -4,12 +4,14 @@ use std::path::PathBuf;
 
 use hodei_api_types::{
     cron::CronSchedule,
+    error::code::UNKNOWN_SCHEDULE,
     jobfile::{self, FLAG_KEYS_LEVEL, JobFile, JobFileError, units},
     json::{self, Schedule},
     pipelinefile,
 };
-use hodei_proto::v1::{PutScheduleRequest, ScheduledWork, StatusRequest};
+use hodei_proto::v1::{self, GetScheduleRequest, PutScheduleRequest, ScheduledWork, StatusRequest};
 
+use super::kept;
 use crate::{
     Global,
     client::Client,
@@ -25,16 +27,16 @@ use crate::{
     output,
 };
 
-/// Add a schedule, or replace its definition. Its runs belong to you. A paused schedule stays paused.
+/// Create or change a schedule. Omitted settings keep their values. Its runs belong to you.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "`schedule test` shows the times without storing anything. Every run gets the files of --send and --input-file as they are\nat the time of this command.\n\nExample:\n  hodei-node schedule put backup -f backup.toml --cron '30 2 * * *' --timezone Europe/Madrid\n  hodei-node schedule put report --send reports --cron @weekly -- ./report.sh\n  hodei-node schedule put release --template release@3 --param channel=beta --cron '0 6 * * MON'\n  hodei-node schedule put purge --cron @daily --expect-success-within 26h -- /usr/local/bin/purge --days 30"
+    after_help = "`schedule test` shows the times without storing anything. Every run gets the files of --send and --input-file as they are\nat the time of this command.\n\nExample:\n  hodei-node schedule put backup -f backup.toml --cron '30 2 * * *' --timezone Europe/Madrid\n  hodei-node schedule put report --send reports --cron @weekly -- ./report.sh\n  hodei-node schedule put release --template release@3 --param channel=beta --cron '0 6 * * MON'\n  hodei-node schedule put purge --cron @daily --expect-success-within 26h -- /usr/local/bin/purge --days 30\n  hodei-node schedule put backup --cron @weekly"
 )]
 pub struct Args {
     /// The schedule's name
     name: String,
     /// A job file or a pipeline file; `-` reads stdin
-    #[arg(short, long, value_name = "FILE", required_unless_present_any = ["template", "command"])]
+    #[arg(short, long, value_name = "FILE")]
     file: Option<PathBuf>,
     /// Run a template instead of a file: NAME or NAME@VERSION
     #[arg(long, value_name = "NAME", conflicts_with = "file")]
@@ -42,23 +44,32 @@ pub struct Args {
     /// The value of a parameter; may be repeated
     #[arg(long, value_name = "NAME=VALUE")]
     param: Vec<Pair>,
-    /// The cron expression: minute, hour, day, month and weekday
+    /// Remove the value of a parameter, so that its default applies; may be repeated
+    #[arg(long, value_name = "NAME")]
+    no_param: Vec<String>,
+    /// The cron expression: minute, hour, day, month and weekday; required for a new schedule
     #[arg(long, value_name = "CRON")]
-    cron: String,
-    /// The time zone of the cron expression
-    #[arg(long, value_name = "ZONE", default_value = "UTC")]
-    timezone: String,
-    /// Which missed runs to catch up on: the latest one, or none
-    #[arg(long, value_name = "WHICH", default_value = "latest", value_parser = ["latest", "none"])]
-    missed: String,
-    /// If the previous run is still active: skip the new run, cancel the previous one, or run both
-    #[arg(long, value_name = "HOW", default_value = "skip", value_parser = ["skip", "replace", "allow"])]
-    overlap: String,
+    cron: Option<String>,
+    /// The time zone of the cron expression (default UTC)
+    #[arg(long, value_name = "ZONE")]
+    timezone: Option<String>,
+    /// Which missed runs to catch up on: the latest one (default), or none
+    #[arg(long, value_name = "WHICH", value_parser = ["latest", "none"])]
+    missed: Option<String>,
+    /// If the previous run is still active: skip the new run (default), cancel the previous one, or run both
+    #[arg(long, value_name = "HOW", value_parser = ["skip", "replace", "allow"])]
+    overlap: Option<String>,
     /// Warn in `doctor` and alerts if no run has succeeded for this long, such as 26h
     #[arg(long, value_name = "TIME", value_parser = units::duration_ms)]
     expect_success_within: Option<u64>,
+    /// Stop expecting a success within some time
+    #[arg(long, conflicts_with = "expect_success_within")]
+    no_expect_success_within: bool,
     #[command(flatten)]
     uploads: Uploads,
+    /// Remove the files that the schedule has so far
+    #[arg(long)]
+    no_files: bool,
     #[command(flatten)]
     team: TeamFlag,
     /// Run a command instead of a file, without a shell
@@ -68,61 +79,37 @@ pub struct Args {
 
 impl Args {
     pub async fn run(mut self, global: &Global) -> CommandResult {
-        CronSchedule::new_strict(&self.cron, &self.timezone)
-            .map_err(|error| Failure::bad_input(error.to_string()).with_field(error.field))?;
-
-        let params = Pair::map(self.param);
-        let mut job = None;
-        let mut file = job_file_for(&self.command);
-        if let Some(path) = &self.file {
-            let (text, name) = read_text(path, "job or pipeline")?;
-            let invalid = |error: JobFileError| {
-                let error = error.with_suggestion();
-                bad_file(&error, format!("{name}: {error}"))
-            };
-            if pipelinefile::is_pipeline(&text) {
-                let plan = pipelinefile::parse(&text, &params).map_err(invalid)?;
-                self.uploads.check_plan(&plan)?;
-            } else {
-                let (parsed, keys) = jobfile::parse_local(&text).map_err(invalid)?;
-                let resolved = resolve(LocalJob::resolve(parsed, keys, path)?, &mut self.uploads)
-                    .map_err(|failure| Failure { message: format!("{name}: {failure}"), ..failure })?;
-                self.uploads.check_job("", &resolved.clone().into_spec())?;
-                job = Some(resolved);
-            }
-            file = text;
+        if let Some(cron) = &self.cron {
+            CronSchedule::new_strict(cron, self.timezone.as_deref().unwrap_or("UTC"))
+                .map_err(|error| Failure::bad_input(error.to_string()).with_field(error.field))?;
         }
-        let expect_success_within_ms = match self.expect_success_within {
-            Some(0) => return Err(Failure::bad_input("--expect-success-within: expected more than 0s")),
-            within => within.unwrap_or_default(),
-        };
+        if self.expect_success_within == Some(0) {
+            return Err(Failure::bad_input("--expect-success-within: expected more than 0s"));
+        }
 
         let client = global.client()?;
-        let team_of_file = job.as_ref().and_then(|job| job.team.clone());
-        match job {
-            Some(job) => file = text_for_nodes(&client, file, job).await?,
-            None => check_pipeline_level(&client, &file).await?,
-        }
-
+        let old = self.read_schedule(&client).await?;
+        let by_flags = self.uploads.used();
+        let (file, team_of_file) = self.read_file(&client, &old).await?;
         let team = match &self.template {
             Some(template) => self.team.for_template(&client, template).await?,
             None => self.team.resolve_existing(&client, team_of_file).await?,
         };
-        let bundles = self.uploads.upload(&client, None, global.output).await?;
-        let message = PutScheduleRequest {
-            team,
-            name: self.name,
-            cron: self.cron,
-            timezone: self.timezone,
-            missed: self.missed,
-            overlap: self.overlap,
-            work: Some(ScheduledWork { file, template: self.template.unwrap_or_default(), params, bundles }),
-            expect_success_within_ms,
+
+        let work = ScheduledWork {
+            file,
+            template: self.template.clone().unwrap_or_default(),
+            params: Pair::map(self.param.clone()),
+            bundles: self.uploads.upload(&client, None, global.output).await?,
+            bundle_sources: kept::sources(by_flags, self.uploads.used()),
         };
-        let answer = client.write(&message).await?;
+        // An upload may take long, and the changes that others have made meanwhile must stay.
+        let old = if work.bundles.is_empty() { old } else { self.read_schedule(&client).await? };
+        let message = PutScheduleRequest { team, ..self.request(work, old, &global.caller_id()?)? };
+        let answer = client.write(&message).await.map_err(|failure| self.with_param_tip(failure))?;
 
         let schedule = answer.schedule.unwrap_or_default();
-        if schedule.expect_success_within_ms != expect_success_within_ms {
+        if schedule.expect_success_within_ms != message.expect_success_within_ms {
             return Err(Failure::other("the schedule was stored without --expect-success-within: upgrade the nodes"));
         }
         output::warn(&schedule.warnings);
@@ -134,6 +121,100 @@ impl Args {
         }
         output::print(global.output, &Schedule::from(&schedule))?;
         Ok(0)
+    }
+
+    /// The stored schedule without the parameters and files that the flags remove. It is empty for a new schedule.
+    async fn read_schedule(&self, client: &Client) -> Result<v1::Schedule, Failure> {
+        let has_work = self.file.is_some() || self.template.is_some() || !self.command.is_empty();
+        let mut schedule = match client.read(&GetScheduleRequest { name: self.name.clone() }).await {
+            Err(failure) if failure.code == UNKNOWN_SCHEDULE && has_work && self.cron.is_some() => {
+                v1::Schedule::default()
+            }
+            Err(failure) if failure.code == UNKNOWN_SCHEDULE => {
+                let message =
+                    format!("{failure}; a new schedule needs --cron, and -f, --template or a command after --");
+                return Err(Failure::bad_input(message).with_code("usage"));
+            }
+            answer => answer?.schedule.unwrap_or_default(),
+        };
+
+        let work = schedule.work.get_or_insert_default();
+        work.params.retain(|name, _| !self.no_param.contains(name));
+        if self.no_files {
+            work.bundles.clear();
+        }
+        Ok(schedule)
+    }
+
+    /// Checks the file or the command. Returns the text to store, which is empty without either, and the file's team.
+    async fn read_file(&mut self, client: &Client, old: &v1::Schedule) -> Result<(String, Option<String>), Failure> {
+        let Some(path) = &self.file else { return Ok((job_file_for(&self.command), None)) };
+        let (text, name) = read_text(path, "job or pipeline")?;
+        let invalid = |error: JobFileError| {
+            let error = error.with_suggestion();
+            bad_file(&error, format!("{name}: {error}"))
+        };
+
+        if pipelinefile::is_pipeline(&text) {
+            let mut params = old.work.as_ref().map_or_default(|work| work.params.clone());
+            params.extend(Pair::map(self.param.clone()));
+            let plan = pipelinefile::parse(&text, &params).map_err(|error| self.with_param_tip(invalid(error)))?;
+            self.uploads.check_plan(&plan)?;
+            check_pipeline_level(client, &text).await?;
+            return Ok((text, None));
+        }
+
+        let (parsed, keys) = jobfile::parse_local(&text).map_err(invalid)?;
+        let job = resolve(LocalJob::resolve(parsed, keys, path)?, &mut self.uploads)
+            .map_err(|failure| Failure { message: format!("{name}: {failure}"), ..failure })?;
+        self.uploads.check_job("", &job.clone().into_spec())?;
+
+        let team = job.team.clone();
+        Ok((text_for_nodes(client, text, job).await?, team))
+    }
+
+    /// The `old` schedule with the changes that the flags name.
+    fn request(&self, work: ScheduledWork, old: v1::Schedule, caller: &str) -> Result<PutScheduleRequest, Failure> {
+        let mut old_work = old.work.unwrap_or_default();
+        let is_job = !work.file.is_empty() && !pipelinefile::is_pipeline(&work.file);
+        if is_job {
+            old_work.params.clear();
+        }
+
+        // The caller becomes the owner, so what another user has written would run with the caller's rights.
+        let (work, has_kept) = kept::merge(work, old_work);
+        if let Some(owner) = old.owner.filter(|owner| has_kept && owner.id != caller) {
+            return Err(Failure::other(format!(
+                "schedule {} belongs to {}, and its runs would become yours; to take it over, give its file or command, \
+                 and give or remove (--no-param, --no-files) all its parameters and files",
+                self.name,
+                output::party(&owner)
+            )));
+        }
+
+        let old_expectation_ms = if self.no_expect_success_within { 0 } else { old.expect_success_within_ms };
+        Ok(PutScheduleRequest {
+            name: self.name.clone(),
+            cron: self.cron.clone().unwrap_or(old.cron),
+            timezone: self.timezone.clone().unwrap_or(old.timezone),
+            missed: self.missed.clone().unwrap_or(old.missed),
+            overlap: self.overlap.clone().unwrap_or(old.overlap),
+            work: Some(work),
+            expect_success_within_ms: self.expect_success_within.unwrap_or(old_expectation_ms),
+            team: String::new(),
+        })
+    }
+
+    /// Adds a tip to an error about the value of a parameter that the command line does not give.
+    fn with_param_tip(&self, failure: Failure) -> Failure {
+        let name = failure.field.as_deref().and_then(|field| field.strip_prefix("params."));
+        let is_stored = |name: &&str| !Pair::map(self.param.clone()).contains_key(*name);
+        match name.filter(is_stored).filter(|_| failure.message.contains("a parameter of this file")) {
+            Some(name) => {
+                Failure { message: format!("{failure}\ntip: `--no-param {name}` removes its value"), ..failure }
+            }
+            None => failure,
+        }
     }
 }
 
@@ -198,7 +279,28 @@ fn job_file_for(command: &[String]) -> String {
 mod tests {
     use std::{fs, path::Path};
 
+    use clap::Parser as _;
+
     use super::*;
+
+    #[derive(clap::Parser)]
+    struct Line {
+        #[command(flatten)]
+        args: Args,
+    }
+
+    #[test]
+    fn nobody_takes_over_what_another_user_has_written() {
+        let work = |file: &str| ScheduledWork { file: file.to_owned(), ..ScheduledWork::default() };
+        let owner = Some(v1::Identity { id: "ana".into(), ..v1::Identity::default() });
+        let old = v1::Schedule { owner, work: Some(work("run: hers")), ..v1::Schedule::default() };
+        let args = Line::parse_from(["put", "s", "--cron", "@daily"]).args;
+        let put = |file, caller| args.request(work(file), old.clone(), caller).map(|put| put.work.unwrap().file);
+
+        assert_eq!(put("", "ana").unwrap(), "run: hers");
+        assert_eq!(put("run: his", "bob").unwrap(), "run: his");
+        assert!(put("", "bob").unwrap_err().message.contains("its runs would become yours"));
+    }
 
     fn resolved(text: &str) -> Result<JobFile, Failure> {
         let (file, keys) = jobfile::parse_local(text).unwrap();

@@ -47,6 +47,11 @@ impl Uploads {
         self.input_file.splice(..0, input_file);
     }
 
+    /// Whether there are paths for `--send`, and for `--input-file`.
+    pub fn used(&self) -> [bool; 2] {
+        [!self.send.is_empty(), !self.input_file.is_empty()]
+    }
+
     /// Returns as many dummy digests as [`Self::upload`] will return real digests. With them, a job can be validated
     /// before its files are packed.
     pub fn placeholders(&self) -> Vec<String> {

@@ -7,7 +7,6 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use hodei_api_types::error::code::{AMBIGUOUS, UNKNOWN_JOB, UNKNOWN_WORKER};
-use hodei_client::pki::user::UserIdentity;
 use hodei_proto::v1::{
     GetAvailableWorkersRequest, GetJobRequest, Job, JobSelector, JobState, ListJobsRequest, ListTasksRequest,
     ListTeamsRequest, Task, Worker,
@@ -27,7 +26,6 @@ use crate::{
     client::Client,
     commands::worker::read_workers,
     exit::{Failure, code},
-    identity::Target,
     output,
     pages::Pages,
 };
@@ -66,7 +64,7 @@ pub async fn rows(global: &Global, scope: Scope<'_>) -> Result<Vec<Row>, Failure
 /// Reads and translates the jobs of a scope, in the order of their submission.
 pub async fn read(global: &Global, scope: Scope<'_>) -> Result<Vec<Entry>, Failure> {
     let client = &global.client()?;
-    let caller = caller_id(global)?;
+    let caller = global.caller_id()?;
     let numbers: BTreeSet<_> = scope.filter.jobs.iter().map(|job| job.number).collect();
     let jobs = if numbers.is_empty() {
         list(client, scope, |_| true).await?
@@ -102,11 +100,6 @@ pub async fn read(global: &Global, scope: Scope<'_>) -> Result<Vec<Entry>, Failu
         entries.push(Entry { id: job.id, number, rows });
     }
     Ok(entries)
-}
-
-/// The id of the caller's identity.
-pub fn caller_id(global: &Global) -> Result<String, Failure> {
-    Ok(UserIdentity::read(&Target::resolve(global)?.identity)?.certificate.id().to_owned())
 }
 
 /// The name of the caller's identity, which is not in its certificate. Empty if it is not known.

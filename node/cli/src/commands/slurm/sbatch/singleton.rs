@@ -42,7 +42,7 @@ pub async fn emulate(global: &Global, file: &mut JobFile) -> Result<(), Failure>
         let message = format!("--dependency: singleton can wait for at most {MAX_DEPENDENCIES} jobs named {name:?}");
         return Err(Failure::bad_input(message).with_field("--dependency"));
     }
-    file.limits.push(limit_name(&table::caller_id(global)?, &name));
+    file.limits.push(limit_name(&global.caller_id()?, &name));
     Ok(())
 }
 
