@@ -478,6 +478,7 @@ hodei cluster set --rights private > /dev/null
 
 # The first poll finds an empty repository.
 follow 1 -e "s|--team dev|& --cron '$leap_day'|" > setup.log
+expect "warnings about mounts" 0 "$(hodei doctor -o json | grep -c open_mounts || true)"
 expect "the default timeout" 1h "$(hodei limit list -o json | jq -r '.[] | select(.user_name == "ci").default_timeout')"
 expect "the listed templates" builds "$(hodei template list -o quiet)"
 expect "warnings about a request" "" "$(request_build main 2>&1 > request)"
