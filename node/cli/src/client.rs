@@ -2,6 +2,7 @@
 
 pub use hodei_client::Client;
 use hodei_client::pki::user::UserIdentity;
+use hodei_state::ids::Caller;
 
 use super::{Global, exit::Failure, identity::Target};
 
@@ -10,6 +11,11 @@ impl Global {
     pub fn client(&self) -> Result<Client, Failure> {
         let Target { servers, known, tls, .. } = Target::resolve(self)?;
         Ok(Client::new(servers, tls, self.request_timeout).with_known_servers(known))
+    }
+
+    /// The user and the role that the identity names.
+    pub fn caller(&self) -> Result<Caller, Failure> {
+        Ok(UserIdentity::read(&Target::resolve(self)?.identity)?.subject()?.caller)
     }
 
     /// The id of the user's identity.

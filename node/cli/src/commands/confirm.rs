@@ -5,11 +5,10 @@
 
 use std::io::{self, IsTerminal as _};
 
-use hodei_client::pki::user::UserIdentity;
 use hodei_proto::v1::Identity;
 use tokio::task::spawn_blocking;
 
-use crate::{Global, exit::Failure, identity::Target, output};
+use crate::{Global, exit::Failure, output};
 
 pub fn can_prompt() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
@@ -43,7 +42,7 @@ async fn ask(
     question: &str,
     if_declined: &str,
 ) -> Result<(), Failure> {
-    let caller = UserIdentity::read(&Target::resolve(global)?.identity)?.subject()?.caller;
+    let caller = global.caller()?;
     let own_id = caller.user().map(|user| user.to_string());
     let Some(owner) = owner.filter(|owner| Some(&owner.id) != own_id.as_ref()) else { return Ok(()) };
 

@@ -3,11 +3,10 @@
 use std::env;
 
 use hodei_api_types::convert::submissions::{CHARGED_TEAM_VARIABLE, JOB_TEAM_VARIABLE};
-use hodei_client::pki::user::UserIdentity;
 use hodei_proto::v1::{ListTeamsRequest, StatusRequest, Team};
 use hodei_state::{ids::Caller, team::CHARGING_LEVEL};
 
-use crate::{Global, exit::Failure, identity::Target};
+use crate::{Global, exit::Failure};
 
 /// The caller and all teams of the cluster, for checking the caller's memberships.
 pub struct Memberships {
@@ -24,7 +23,7 @@ impl Memberships {
             return Ok(None);
         }
 
-        let caller = UserIdentity::read(&Target::resolve(global)?.identity)?.subject()?.caller;
+        let caller = global.caller()?;
         Ok(Some(Self { caller, teams: client.read(&ListTeamsRequest {}).await?.teams }))
     }
 

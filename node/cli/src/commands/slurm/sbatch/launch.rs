@@ -125,7 +125,7 @@ impl Launch {
         self.batch.memory_mb = request.resources.memory_mb;
         let gang_feature = (request.resources.machines > 1).then_some("a batch job on several machines");
         let form = Form::choose(fleet, request, self.agent_feature.or(gang_feature))?;
-        if fleet.fitting(request).any(Fleet::isolates) {
+        if fleet.fitting(request).any(|worker| fleet.isolates(worker)) {
             warnings.extend(request.temporary_outputs(&self.batch));
         }
 

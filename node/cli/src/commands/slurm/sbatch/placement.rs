@@ -27,6 +27,7 @@ pub struct Fleet {
     pub workers: Vec<Worker>,
     pub pools: Vec<Pool>,
     pub feature_level: u32,
+    pub is_for_plain_user: bool,
 }
 
 impl Fleet {
@@ -90,8 +91,9 @@ impl Fleet {
         hodei_state::agent::version(&worker.labels) >= AGENT_VERSION
     }
 
-    pub fn isolates(worker: &Worker) -> bool {
-        worker.labels.contains_key("hodei.isolate")
+    /// Whether this worker would isolate the submitter's job.
+    pub fn isolates(&self, worker: &Worker) -> bool {
+        worker.labels.get("hodei.isolate").is_some_and(|whose| whose == "true" || self.is_for_plain_user)
     }
 
     /// On a cluster without partitions, any name is accepted, so that scripts from another cluster run unchanged.

@@ -7,7 +7,7 @@ use hodei_api_types::{
 use hodei_proto::v1::{
     GetSchedulingDecisionRequest, ListPoolsRequest, QueueJobRequest, StatusRequest, SubmitJobRequest,
 };
-use hodei_state::notification::NotifyOn;
+use hodei_state::{ids::Caller, notification::NotifyOn};
 
 use super::{dependency, options::Settings, placement::Fleet, request::Request, singleton};
 use crate::{
@@ -51,7 +51,8 @@ impl Submission {
             unused_id(client),
         )?;
 
-        let fleet = Fleet { workers, pools: pools.pools, feature_level: status.feature_level };
+        let is_for_plain_user = matches!(global.caller()?, Caller::User(_));
+        let fleet = Fleet { workers, pools: pools.pools, feature_level: status.feature_level, is_for_plain_user };
         fleet.place(&mut request, settings, &mut warnings)?;
         if status.can_notify {
             request.file.notify = Some(Notify(notify_on(settings)));

@@ -27,7 +27,7 @@ fn fleet() -> Fleet {
         worker("gpu02", &[("hodei.gpu", "NVIDIA GeForce RTX 2080 Ti"), ("hodei.isolate", "true"), ("ib", "")]),
         worker("gpu03", &[("hodei.gpu", "NVIDIA A100-SXM4-80GB + NVIDIA L40")]),
     ];
-    Fleet { workers, pools: Vec::new(), feature_level: 6 }
+    Fleet { workers, feature_level: 6, ..Fleet::default() }
 }
 
 /// The job and the warnings for the lines behind `#!`. Words of `flags` that begin with a capital letter are variables.
@@ -201,7 +201,8 @@ fn a_spec_is_at_most_a_kilobyte_larger_than_its_script_and_environment() {
 fn the_shell_is_sent_until_the_upgrade_is_finished() {
     let form = |feature_level, versions: &[&str], directive: &str| {
         let worker = |(at, version): (usize, &&str)| worker(&format!("w{at}"), &[("hodei.agent", version)]);
-        let fleet = Fleet { workers: versions.iter().enumerate().map(worker).collect(), feature_level, pools: vec![] };
+        let fleet =
+            Fleet { workers: versions.iter().enumerate().map(worker).collect(), feature_level, ..Fleet::default() };
         match translate_for(&fleet, &format!("#SBATCH -t 1 --requeue {directive}"), "") {
             Ok((spec, _)) if spec.env.contains_key(VARIABLE) => {
                 format!("agent {}", spec.constraints.last().unwrap().value)
@@ -236,7 +237,7 @@ fn a_terminal_needs_level_7_and_enough_new_agents() {
         [(7, ["5", "6", "6"], true), (7, ["5", "5", "6"], false), (6, ["6"; 3], false)]
     {
         let workers = versions.map(|version| worker("w", &[("hodei.agent", version)])).into();
-        let fleet = Fleet { workers, feature_level, pools: Vec::new() };
+        let fleet = Fleet { workers, feature_level, ..Fleet::default() };
         assert_eq!(fleet.supports_interactive(&request), expected, "{feature_level} {versions:?}");
     }
 }
@@ -427,7 +428,7 @@ fn an_oversized_script_is_rejected_before_it_is_parsed() {
 }
 
 fn upgraded_fleet() -> Fleet {
-    Fleet { workers: vec![worker("new", &[("hodei.agent", "6")])], pools: Vec::new(), feature_level: 7 }
+    Fleet { workers: vec![worker("new", &[("hodei.agent", "6")])], feature_level: 7, ..Fleet::default() }
 }
 
 #[test]
