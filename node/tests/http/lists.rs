@@ -6,10 +6,10 @@ use super::{marks::Admin, *};
 async fn a_pipe_gets_all_jobs_and_tasks() {
     let admin = Admin { started: start() };
     let lines = |line: &str| admin.ok(line).lines().count();
-    let jobs = admin.started.root.path().join("jobs.jsonl");
-    std::fs::write(&jobs, "{\"run\": \"true\"}\n".repeat(120)).unwrap();
-    admin.ok("pipeline create many");
-    admin.ok(&format!("job submit --pipeline many --each {}", jobs.display()));
+    let file = admin.started.root.path().join("many.toml");
+    let jobs: Vec<_> = (0..120).map(|number| format!("jobs.j{number}.run = 'true'")).collect();
+    std::fs::write(&file, format!("name = 'many'\n{}", jobs.join("\n"))).unwrap();
+    admin.ok(&format!("pipeline submit -f {}", file.display()));
 
     assert_eq!([lines("job list"), lines("job list -o quiet"), lines("job list -o quiet --limit 7")], [121, 120, 7]);
     assert_eq!(admin.json("pipeline get many")["jobs"].as_array().unwrap().len(), 120);

@@ -245,7 +245,7 @@ fn a_terminal_needs_level_7_and_enough_new_agents() {
 #[test]
 fn names_become_constraints() {
     for (directive, expected) in [
-        ("-p cpu,gpu", "label.partition in gpu"),
+        ("-p gpu", "label.partition in gpu"),
         ("-p cpu", ""),
         ("-p default,gpu", ""),
         ("-C ssd&zone=a", "label.ssd exists label.zone in a"),
@@ -348,7 +348,7 @@ fn what_cannot_be_carried_out_is_refused_with_its_line() {
 fn what_may_surprise_is_named() {
     let lines = "#SBATCH -o /tmp/x -N 4\n #SBATCH -c 2\n##SBATCH -c 3\ntrue\n#SBATCH -c 4";
     let warnings = translate(lines, "SBATCH_RESERVATION=x").unwrap().1;
-    let parts = ["SBATCH_RESERVATION", "a.sh, line 3, 6: ignored", "waits for 4 workers", "--isolate, output in /tmp"];
+    let parts = ["SBATCH_RESERVATION", "a.sh, line 3, 6: ignored", "waits for 4 workers", "isolated, output in /tmp"];
     assert!(
         warnings.len() == parts.len() && warnings.iter().zip(parts).all(|(it, part)| it.contains(part)),
         "{warnings:#?}"
