@@ -26,6 +26,11 @@ use super::{
 };
 use crate::host::{disk, job_dir::User, users};
 
+/// What the name of a generated account begins with.
+pub const GENERATED_PREFIX: &str = "hodei-";
+/// What to do if a job of a generated account cannot reach its owner's files.
+pub const ACCOUNT_ADVICE: &str =
+    "to run jobs under your own Unix account, ask an administrator for `hodei-node user set NAME --account ACCOUNT`";
 /// The uids of generated accounts: above the ranges of systemd, `/etc/subuid` and SSSD, and below 2³¹.
 const UIDS: Range<u32> = 2_001_000_000..2_147_000_000;
 /// The fallback range in a user namespace with only 65,536 ids. systemd and Debian leave it unused.
@@ -221,7 +226,7 @@ impl Owners {
 /// The name of an owner's generated account.
 fn login_name(owner: &str) -> String {
     let portable = |char: char| if char.is_ascii_alphanumeric() || "-._".contains(char) { char } else { '_' };
-    "hodei-".chars().chain(owner.chars().map(portable)).take(MAX_NAME_LEN).collect()
+    GENERATED_PREFIX.chars().chain(owner.chars().map(portable)).take(MAX_NAME_LEN).collect()
 }
 
 /// Whether a line of a `uid_map` has all of these uids.

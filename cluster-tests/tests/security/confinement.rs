@@ -54,6 +54,16 @@ async fn a_root_agent_isolates_users_but_not_administrators() {
 
     let job = ana.ok(&["-o", "quiet", "job", "submit", "--hold", "--", "true"]).await;
     assert_refused(&bob, &["job", "cancel", &job], "belongs to ana").await;
+
+    // A generated account cannot enter a home, and the error names the remedy.
+    let closed = ana.run(&["job", "run", "--working-directory", "/root", "--", "true"]).await.expect(126);
+    assert!(closed.stderr.contains("--account"), "{}", closed.stderr);
+
+    // An administrator runs a user's template only in a version that the administrator names.
+    ana.run_with_input(&["template", "put", "ci", "-f", "-"], Some("name = 'ci'\njobs.a.run = 'true'")).await.expect(0);
+    let unpinned = admin.run(&["pipeline", "submit", "--template", "ci"]).await.expect(77);
+    assert!(unpinned.stderr.contains("ci@1"), "{}", unpinned.stderr);
+    admin.ok(&["pipeline", "submit", "--template", "ci@1"]).await;
 }
 
 #[tokio::test]
@@ -106,9 +116,19 @@ async fn a_shared_cluster_becomes_private_by_itself_only_if_no_user_loses_anythi
     admin.ok(&["worker", "remove", &worker]).await;
     assert!(upgrade().await["due_in_ms"].is_u64());
 
+    ana.ok(&["job", "run", "--here", "--", "true"]).await;
+    assert!(upgrade().await["losses"].to_string().contains("the files of these users: ana"));
+    admin.ok(&["user", "set", "ana", "--account", "daemon"]).await;
+    assert!(upgrade().await["due_in_ms"].is_u64());
+
+    // A new secret is for the administrators even now.
+    admin.run_with_input(&["secret", "put", "db"], Some("value")).await.expect(0);
+    assert_refused(&ana, &["job", "submit", "--secret", "db", "--", "true"], "may not use the secret").await;
+    admin.ok(&["job", "run", "--secret", "db", "--", "true"]).await;
+
     let held = ana.ok(&["-o", "quiet", "job", "submit", "--hold", "--", "id", "-un"]).await;
     admin.ok(&["cluster", "upgrade", "finalize"]).await;
     assert_eq!(admin.json(&["cluster", "status"]).await["rights"], "private");
     ana.ok(&["job", "release", &held]).await;
-    assert_eq!(ana.ok(&["job", "logs", "-f", &held]).await, "hodei-ana");
+    assert_eq!(ana.ok(&["job", "logs", "-f", &held]).await, "daemon");
 }

@@ -60,7 +60,9 @@ pub fn restriction_text(explanation: &GetSchedulingDecisionResponse) -> Option<S
     let describe = |verdict: &str| match verdict {
         "other_team" => Some("belong to another team"),
         "other_owner" => Some("are dedicated to another user"),
-        "not_isolating" => Some("cannot isolate users' jobs, which needs an agent that runs as root"),
+        "not_isolating" => Some(
+            "cannot isolate this job: submit it with --team if they are your team's, or else their agents must run as root",
+        ),
         "on_request" => Some("run only jobs that request their pool (--pool)"),
         "over_limit" => Some("are larger than this exclusive job's limits allow"),
         _ => None,

@@ -22,6 +22,11 @@ pub fn describe_losses(state: &State, losses: &ConfinementLosses) -> Vec<String>
             "Use a provider of dedicated machines, or give the pool a --team and a provider other than process",
         ),
         describe_loss(
+            "the jobs of --here and sbatch no longer reach the files of these users",
+            losses.users.iter().map(|user| state.display_name(*user)).collect(),
+            "Set each user's Unix account with `user set NAME --account ACCOUNT`",
+        ),
+        describe_loss(
             "these API keys of administrators no longer submit jobs",
             keys.collect(),
             "Replace each with a key of scope admin, or of a plain user",

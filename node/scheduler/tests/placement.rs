@@ -272,7 +272,7 @@ fn a_stale_plan_cannot_put_a_job_on_a_barred_worker() {
         assert!(matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
     }
     assert_eq!(jobs.map(|job| site.blocker(job)), [Some(Blocker::Restricted); 2]);
-    assert!(!site.world.state.has_worker_for(ANA));
+    assert!(!site.world.state.has_worker_for(ANA, None));
 }
 
 #[test]
@@ -292,7 +292,7 @@ fn each_owner_gets_a_container() {
         site.run(1_000);
         let is_excluded = rights == Rights::Private && ordered == 1;
         assert_eq!((site.ordered, site.running.len()), (ordered, if is_excluded { 1 } else { 4 }), "{kind}");
-        assert_eq!(site.world.state.has_worker_for(ANA), !is_excluded);
+        assert_eq!(site.world.state.has_worker_for(ANA, None), !is_excluded);
         if ordered == 3 {
             let workers = jobs.map(|job| site.worker_of(job));
             assert_eq!((workers[0], BTreeSet::from(workers).len()), (workers[2], 3));
@@ -329,7 +329,7 @@ fn a_team_gets_no_processes_of_a_node_under_private_rights() {
     let after = site.submit_as(ANA, spec("make"), of_team());
     site.run(1_000);
     assert_eq!([before, after].map(|job| site.state(job)), [JobState::Running, JobState::Pending]);
-    assert_eq!((site.ordered, site.world.state.has_worker_for(ANA)), (1, false));
+    assert_eq!((site.ordered, site.world.state.has_worker_for(ANA, Some(TEAM))), (1, false));
 }
 
 #[test]

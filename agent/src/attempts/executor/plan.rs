@@ -47,7 +47,7 @@ use crate::{
     process::{
         account::{Account, Accounts, Login},
         lookup, notes,
-        owners::Owners,
+        owners::{ACCOUNT_ADVICE, Owners},
         sandbox::Layout,
         spawn::{FORK_LOCK, Image, SOCKET_FD, c_string},
         start_error::{StartError, StartErrorKind},
@@ -719,7 +719,20 @@ impl Plan {
 
         let dir = Path::new(requested);
         let invalid = |error: &str| StartError::no_directory(format!("working directory {requested}: {error}"));
-        match slow_mounts::metadata(dir) {
+        let found = slow_mounts::metadata(dir);
+        if let Some(user) = user.filter(|user| user.is_generated)
+            && match &found {
+                Ok(meta) => meta.is_dir() && !lookup::may_enter(dir, Some(&user.ids)),
+                Err(error) => error.kind() == io::ErrorKind::PermissionDenied,
+            }
+        {
+            let name = &user.login.name;
+            return Err(StartError::not_permitted(format!(
+                "working directory {requested}: {name} cannot enter it; {ACCOUNT_ADVICE}"
+            )));
+        }
+
+        match found {
             Ok(meta) if meta.is_dir() && dir.is_absolute() => Ok(dir.to_owned()),
             Ok(_) if dir.is_absolute() => Err(invalid("not a directory")),
             Ok(_) => Err(invalid("not an absolute path")),

@@ -16,7 +16,11 @@ use nix::sys::signal::{Signal, kill};
 
 use super::{bash, log_copy::LogCopy};
 use crate::{
-    process::{sessions, terminal::program},
+    process::{
+        owners::{ACCOUNT_ADVICE, GENERATED_PREFIX},
+        sessions,
+        terminal::program,
+    },
     slurm::{
         exec::{self, Leader},
         output_files,
@@ -42,7 +46,12 @@ impl Script {
         let stderr_path = output_files::expand(batch.error.as_ref().unwrap_or(&batch.output), &variables);
         let add_context = |error| {
             let user = variables.text("SLURM_JOB_USER").unwrap_or_default();
-            io::Error::other(format!("{user} {error}; in {} on {}", directory.display(), allocation.machine.name))
+            let advice = if user.starts_with(GENERATED_PREFIX) { format!("; {ACCOUNT_ADVICE}") } else { String::new() };
+            io::Error::other(format!(
+                "{user} {error}; in {} on {}{advice}",
+                directory.display(),
+                allocation.machine.name
+            ))
         };
         let (stdout, stderr, copies) = open_outputs(&stdout_path, &stderr_path, batch.appends).map_err(add_context)?;
         let stdin = open_input(batch, &variables).map_err(add_context)?;

@@ -52,6 +52,19 @@ pub fn author(version: &TemplateVersion, reference: &str) -> Option<Caller> {
     Some(version.by).filter(|by| matches!(by, Caller::User(_)) && !reference.contains('@'))
 }
 
+/// Refuses to run a plain user's version as an administrator, unless `reference` pins it. The user could otherwise put
+/// another version after the administrator has read one.
+pub fn check_reviewed(state: &State, caller: Caller, reference: &str, version: &TemplateVersion) -> Result<(), Status> {
+    match author(version, reference) {
+        Some(author) if matches!(caller, Caller::Admin(_)) => Err(error::not_allowed(format!(
+            "{} has put this version, and it would run with an administrator's rights; read it, and name it as {reference}@{}",
+            state.display_name(author),
+            version.version
+        ))),
+        _ => Ok(()),
+    }
+}
+
 /// Checks that both a job's owner and its template's [`author`] may use the job's secrets. Otherwise a user could add a
 /// version that reads the secrets of the next user who runs the template.
 ///

@@ -61,7 +61,8 @@ fn the_losses_of_an_upgrade_are_the_workers_that_stop_serving_and_the_keys_that_
         world.apply(owner, create_key(id, scope));
     }
 
-    let expected = ConfinementLosses { workers: vec![WorkerId(1)], pools: Vec::new(), keys: vec![KeyId(1)] };
+    let expected =
+        ConfinementLosses { workers: vec![WorkerId(1)], keys: vec![KeyId(1)], ..ConfinementLosses::default() };
     assert_eq!(world.state.confinement_losses(), expected);
     assert!(!world.state.is_confined(world::ANA, WorkerId(4)), "agents change nothing before the upgrade is finalized");
 

@@ -91,6 +91,10 @@ impl Args {
         let old = self.read_schedule(&client).await?;
         let by_flags = self.uploads.used();
         let (file, team_of_file) = self.read_file(&client, &old).await?;
+        if !old.name.is_empty() && team_of_file.is_none() {
+            // The team of a schedule never changes.
+            self.team.ignore_variable(None);
+        }
         let team = match &self.template {
             Some(template) => self.team.for_template(&client, template).await?,
             None => self.team.resolve_existing(&client, team_of_file).await?,

@@ -171,17 +171,25 @@ impl Cluster {
     }
 }
 
-/// Says that no worker could run the jobs of a new plain user, and what to do about it.
+/// Says that no worker could run the jobs of a new plain user, or only a team's, and what to do about it.
 pub(super) fn missing_worker_warning(state: &State, user: Caller) -> Option<String> {
-    (matches!(user, Caller::User(_)) && !state.has_worker_for(user)).then(|| {
-        let name = state.name_of(user).unwrap_or("this user");
-        format!(
-            "no worker can run the jobs of {name}, because none isolates them. An administrator has three remedies:\n\
-             - run hodei-agent as root;\n\
-             - put the user in a team, and run that team's agent under a Unix account of its own \
-             (`token create --role agent --team TEAM`); the user then submits with --team TEAM;\n\
-             - create the user with --role admin, which grants all rights"
-        )
+    if !matches!(user, Caller::User(_)) || state.has_worker_for(user, None) {
+        return None;
+    }
+
+    let name = state.name_of(user).unwrap_or("this user");
+    let mut teams = state.teams().filter(|team| team.has_member(user)).map(|team| &team.name);
+    Some(match teams.find(|team| state.has_worker_for(user, Some(team))) {
+        Some(team) => {
+            format!("only the workers of team {team} can run the jobs of {name}: submit them with --team {team}")
+        }
+        None => format!(
+            "no worker can run the jobs of {name}, because none isolates them. An administrator has three remedies. \
+             (1) Run hodei-agent as root. \
+             (2) Form a team with `team put TEAM --member {name}`, and run an agent under a Unix account of its own, \
+             with a token from `token create --role agent --team TEAM`; then submit with --team TEAM. \
+             (3) Create a token with --role admin, which grants all rights; after enrollment, that needs another name"
+        ),
     })
 }
 

@@ -110,7 +110,9 @@ fn note_owner(state: &State, (noun, name): (&str, &str), caller: Caller, chosen:
             state.display_name(chosen)
         ));
     }
-    if newest != chosen {
+    // Under private rights, a plain user's name cannot mean the work of a user outside their teams.
+    let is_teammate = || state.teams().any(|team| team.has_member(caller) && team.has_member(newest));
+    if newest != chosen && (!state.is_private() || matches!(caller, Caller::Admin(_)) || is_teammate()) {
         let whose = if chosen == caller { "your own" } else { "your team's" };
         notes::add(&format!(
             "\"{name}\" means {whose} {noun}; {} has a newer one of that name",

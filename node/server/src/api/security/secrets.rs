@@ -17,9 +17,12 @@ use hodei_proto::v1::{
 use hodei_raft::Handle;
 use hodei_state::{
     State,
-    command::{Command, PutSecret},
+    access::ACCESS_LEVEL,
+    command::{AccessCommand, Command, PutSecret},
+    extensions::Extensions,
+    ids::{Caller, UserId},
     outcome::Outcome,
-    secret::MAX_USES,
+    secret::{ADMINISTRATORS_LEVEL, MAX_USES},
     validate,
 };
 use tonic::Status;
@@ -53,7 +56,11 @@ impl Secrets {
     /// Gives a secret a new value.
     pub async fn put_secret(&self, call: Call, request: PutSecretRequest) -> Result<PutSecretResponse, Status> {
         let put = self.seal_value(call, request).await?;
-        self.commit_put(call, Command::PutSecret(Box::new(put))).await
+        let command = match self.handle.inspect(|state| first_users(state, &put.name)) {
+            Some(users) => AccessCommand::PutRestrictedSecret { put, users, extensions: Extensions::default() }.into(),
+            None => Command::PutSecret(Box::new(put)),
+        };
+        self.commit_put(call, command).await
     }
 
     async fn seal_value(&self, call: Call, request: PutSecretRequest) -> Result<PutSecret, Status> {
@@ -139,6 +146,13 @@ impl Secrets {
             size::page(uses, limit as usize, |(_, used)| used.clone(), |(at, _)| format!("{}.{}", at.fence, at.nth));
         Ok(ListSecretUsesResponse { uses, position: Some(describe::position(view.position)), next_page_token })
     }
+}
+
+/// The users of a new secret while the core would still give it to everybody: today's administrators.
+fn first_users(state: &State, name: &str) -> Option<Vec<UserId>> {
+    let admins = state.user_identities().filter(|user| matches!(user.caller, Caller::Admin(_)));
+    let is_open = (ACCESS_LEVEL..ADMINISTRATORS_LEVEL).contains(&state.feature_level());
+    (is_open && state.secret_named(name).is_none()).then(|| admins.filter_map(|user| user.caller.user()).collect())
 }
 
 fn check_name(name: &str) -> Result<(), Status> {

@@ -9,6 +9,8 @@
 //!
 //! All but the first rule depend on the cluster's [`Separation`].
 
+use std::collections::BTreeSet;
+
 use crate::model::{
     access::{CONFINEMENT_LEVEL, Rights},
     agent,
@@ -19,6 +21,9 @@ use crate::model::{
     registry::Worker,
 };
 use crate::state::State;
+
+/// How many of the newest jobs are searched for users who need an account.
+const MAX_JOBS_SEARCHED: usize = 10_000;
 
 /// How strictly the jobs of different owners are kept apart.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -36,6 +41,8 @@ pub struct ConfinementLosses {
     /// Workers and pools that would no longer run the jobs of some plain user.
     pub workers: Vec<WorkerId>,
     pub pools: Vec<String>,
+    /// Users without an account who have lately used `--here` or `sbatch`. Isolated, such jobs cannot reach their files.
+    pub users: BTreeSet<Caller>,
     /// Administrators' API keys that could no longer submit.
     pub keys: Vec<KeyId>,
 }
@@ -187,15 +194,14 @@ impl State {
         }
     }
 
-    /// Whether any worker or pool could run a job of this user, if need be for one of the user's teams.
-    pub fn has_worker_for(&self, user: Caller) -> bool {
-        let tenants: Vec<_> = self.tenants_of(user).collect();
-        let serves = |tenancy: Tenancy| tenants.iter().any(|tenant| tenancy.restriction(tenant).is_none());
+    /// Whether any worker or pool could run a job that this user submits for `team`.
+    pub fn has_worker_for(&self, user: Caller, team: Option<&str>) -> bool {
+        let tenant = Tenant::new(Some(user), team.map(str::to_owned), self.default_team(user));
 
         let declines = |worker: &Worker| worker.exposes_keys() && self.is_confined(user, worker.id);
         let of_workers = self.known_workers().filter(|worker| !declines(worker)).map(|worker| self.tenancy(worker));
         let of_pools = self.pools().flat_map(|pool| self.pool_tenancies(self.separation(), pool));
-        of_workers.chain(of_pools).any(serves)
+        of_workers.chain(of_pools).any(|tenancy| tenancy.restriction(&tenant).is_none())
     }
 
     /// The tenants that a user's jobs can have: one for each of the user's teams, and one without a team.
@@ -242,8 +248,20 @@ impl State {
         ConfinementLosses {
             workers: workers.map(|worker| worker.id).collect(),
             pools: pools.map(|pool| pool.name.clone()).collect(),
+            users: self.users_needing_accounts(),
             keys: self.api_keys().filter(stops_submitting).map(|key| key.id).collect(),
         }
+    }
+
+    fn users_needing_accounts(&self) -> BTreeSet<Caller> {
+        if !self.known_workers().any(Worker::isolates_only_users) {
+            return BTreeSet::new();
+        }
+
+        let lacks_account =
+            |user: Caller| matches!(user, Caller::User(_)) && !self.is_revoked(user) && self.account_of(user).is_none();
+        let jobs = self.jobs_newest_first(None).take(MAX_JOBS_SEARCHED);
+        jobs.filter(|job| lacks_account(job.owner) && self.has_captured_env(job.id)).map(|job| job.owner).collect()
     }
 }
 

@@ -37,6 +37,7 @@ impl Secrets {
         let SecretLink { source, reference } = validate_link(request.link.as_ref())?;
         let state = call.view(&self.handle, false).await?.state;
         let users = (!request.users.is_empty()).then(|| find::users(&state, &request.users, "users")).transpose()?;
+        let users = users.or_else(|| super::first_users(&state, &request.name));
 
         let link = secret_link::SecretLink {
             source: source.clone(),

@@ -192,6 +192,7 @@ impl Pipelines {
             let version = templates::find(&state, &pinned)?;
             file = templates::text(&self.handle, version).await?;
             let author = templates::author(version, &template);
+            templates::check_reviewed(&state, call.caller, &template, version)?;
             stored = Some(StoredFileOptions { author, edition: version.edition(), is_dry_run: false });
             template = format!("{}@{}", template.split('@').next().unwrap_or_default(), version.version);
         }
