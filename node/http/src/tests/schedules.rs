@@ -33,7 +33,7 @@ impl Node {
 
     /// The codes of the findings about a schedule.
     async fn findings(&self, schedule: &str) -> Vec<String> {
-        let call = api::Call::new(Caller::Node(1), Instant::now() + Duration::from_secs(20));
+        let call = api::Call::new(Caller::Admin(ADMIN), Instant::now() + Duration::from_secs(20));
         let answer = self.api.cluster.list_findings(call, hodei_proto::v1::ListFindingsRequest {}).await.unwrap();
         let own = answer.findings.into_iter().filter(|finding| finding.about == format!("schedule/{schedule}"));
         own.map(|finding| finding.code).collect()

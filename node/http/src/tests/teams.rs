@@ -212,17 +212,16 @@ async fn replacing_keys_names_the_schedules_and_templates_of_the_user() {
     let ana = node.enroll("ana", 11).await;
     let schedule = json!({ "cron": "@yearly", "file": "run = 'true'" });
     let template = |run: &str| json!({ "file": format!("name = 'p'\njobs.a.run = '{run}'") });
-    ask(admin, "PATCH /cluster", json!({ "rights": "shared" }), 200).await;
     ask(admin, "PUT /schedules/other", schedule.clone(), 200).await;
     ask(&ana, "PUT /schedules/nightly", schedule, 200).await;
     ask(admin, "PUT /templates/other", template("true"), 200).await;
-    ask(admin, "PUT /templates/ci", template("true"), 200).await;
     ask(&ana, "PUT /templates/ci", template("false"), 200).await;
+    ask(admin, "PUT /templates/ci", template("true"), 200).await;
 
     assert_eq!(ask(admin, "POST /users/ana/tokens", json!({}), 201).await["warnings"], json!([]));
     let expected = json!([
         "schedule nightly of ana is paused until `schedule resume`; if a key was stolen, review or remove it",
-        "template ci keeps what ana has put (ci@2); if a key was stolen, review or remove it",
+        "template ci keeps what ana has put (ci@1); if a key was stolen, review or remove it",
     ]);
     assert_eq!(ask(admin, "POST /users/ana/tokens", json!({ "replace": true }), 201).await["warnings"], expected);
     node.stop().await;

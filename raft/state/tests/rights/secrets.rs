@@ -1,9 +1,10 @@
 //! Secrets for some users.
 
 use hodei_state::{
+    access::CONFINEMENT_LEVEL,
     command::{AccessCommand, Command, LinkSecret, NodeHello, PutSecret, SubmitWithOptions, UsersChange},
     extensions::Extensions,
-    ids::{Caller, JobId, SecretId, UserId},
+    ids::{Caller, JobId, Role, SecretId, UserId},
     outcome::{Outcome, Refusal},
     score::Choice,
     secret::{ADMINISTRATORS, ADMINISTRATORS_LEVEL},
@@ -41,7 +42,8 @@ fn with_secret() -> JobSpec {
 
 #[test]
 fn no_command_brings_a_secret_to_another_user() {
-    let mut world = team();
+    // With the shared rights of this level, only the secret keeps Bob from Ana's jobs.
+    let mut world = team_at(CONFINEMENT_LEVEL - 1);
     world.apply(ADMIN, put(1, "db", None));
     world.apply(ADMIN, change(UsersChange::Only(vec![ANA_ID])));
     world.apply(ANA, submit(submission(1, with_secret())));
@@ -102,6 +104,9 @@ fn a_new_secret_is_for_the_administrators() {
     ] {
         let mut world = team_at(ADMINISTRATORS_LEVEL);
         world.apply(ADMIN, command.clone());
+        world.create_token(0xc0, Role::Admin, None);
+        world.use_token_as(0xc0, Role::Admin, 0xc0);
+
         let is_allowed = |user| world.state.check_secret_users(&with_secret(), &[], user).is_ok();
         assert_eq!([ADMIN, later_admin, ANA, BOB].map(is_allowed), expected, "{command:?}");
     }

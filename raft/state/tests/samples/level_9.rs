@@ -15,7 +15,7 @@ use hodei_state::{
 use super::{ADMIN, History, level_8::services};
 
 /// The rolling hash after the whole history.
-pub const HASH: &str = "2d8bd4d2efdf04afe50784f0ceb146ad";
+pub const HASH: &str = "03e72ac8b17cafbb6ad0842edb3f81e7";
 
 pub fn history() -> Vec<(u64, Envelope)> {
     let mut history = History { entries: Vec::new() };
