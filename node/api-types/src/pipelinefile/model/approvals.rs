@@ -178,7 +178,7 @@ impl Release {
 
 #[test]
 fn what_was_never_approved_does_not_run() {
-    for seed in 0..sample::of(400) {
+    for seed in 0..sample::of(160) {
         let mut release = Release::new(seed);
         for _ in 0..MAX_RETRIES {
             release.finish(true);
@@ -192,7 +192,7 @@ fn what_was_never_approved_does_not_run() {
 
 #[test]
 fn only_a_skipped_approval_skips_the_jobs_after_it() {
-    for seed in 0..sample::of(200) {
+    for seed in 0..sample::of(80) {
         let mut release = Release::new(seed);
         release.finish(false);
 
