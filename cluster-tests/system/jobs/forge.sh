@@ -105,7 +105,6 @@ push() {
 # push_job BRANCH SCRIPT [LINE]: pushes a pipeline of one job, with a further line for that job.
 push_job() {
   cat > "$work/$repo/.hodei.yaml" << END
-version: 2
 name: $repo
 params: {branch: {type: string}}
 jobs:
@@ -332,7 +331,7 @@ test_releases() {
 
   # This pool is smaller, so it would come first. It has the cache that any branch can write.
   hodei pool set open --provider docker --cpu 1 --memory 1GiB > /dev/null
-  printf '%s\n' 'version: 2' 'name: releases' 'jobs: {deploy: {image: "builder:1", run: test -e /cache/deployed}}' > "$repo/.hodei.yaml"
+  printf '%s\n' 'name: releases' 'jobs: {deploy: {image: "builder:1", run: test -e /cache/deployed}}' > "$repo/.hodei.yaml"
   push main
   settle
   expect "a job that names no pool" "success main: succeeded" "$(status_of "$commit")"
