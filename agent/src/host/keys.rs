@@ -1,8 +1,7 @@
 //! Finds the keys of a node or an administrator that a job could read, and with which it could take over the cluster.
 //!
 //! [`KeySearch`] tries to read them with the job's permissions. It looks in the default places for data directories and
-//! identities, and in the data directory of each node that has run on this machine since the agent's start. Keys of
-//! other clusters do not count, so a user's own `dev` cluster keeps no job away.
+//! identities, and in the data directory of each node that has run on this machine since the agent's start.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,7 +25,7 @@ use super::{
     procfs, slow_mounts,
 };
 
-/// How long a result is reused. A search takes longer than a short job.
+/// How long a list of nodes, or the result for an owner's own account, is reused. A search takes longer than a short job.
 const CACHE_LIFETIME: Duration = Duration::from_secs(1);
 /// The data directories of a node that runs as root, and of `hodei-node.service`.
 const SYSTEM_DATA_DIRS: [&str; 2] = ["/var/lib/hodei", "/var/lib/hodei/node"];
@@ -49,7 +48,8 @@ pub struct KeySearch {
 struct Memory {
     /// The data directories of the nodes that were seen running. Their keys stay when they stop.
     node_dirs: BTreeSet<PathBuf>,
-    /// The last result for each uid, and its time.
+    scanned_at: Option<Instant>,
+    /// The last result of [`KeySearch::in_own_account`] for each uid, and its time.
     results: BTreeMap<u32, (Option<PathBuf>, Instant)>,
 }
 
@@ -58,40 +58,58 @@ impl KeySearch {
         Self { cluster, memory: Mutex::default() }
     }
 
-    /// A key that `user` can read, who has this home; `None` for the user means the agent's own. Blocking.
+    /// A key of any cluster that the jobs of an account could read, which several users share. `user` has the account's
+    /// home; `None` means the agent's own account. Blocking.
     ///
     /// # Errors
     /// A file system does not respond, or the agent lacks the resources to search.
-    pub fn find(&self, user: Option<(&User, &Path)>) -> io::Result<Option<PathBuf>> {
-        let uid = user.map_or(geteuid().as_raw(), |(ids, _)| ids.uid);
-        let mut memory = self.memory.lock();
-        if let Some((found, _)) = memory.results.get(&uid).filter(|(_, at)| at.elapsed() < CACHE_LIFETIME) {
+    pub fn in_shared_account(&self, user: Option<(&User, &Path)>) -> io::Result<Option<PathBuf>> {
+        Ok(self.search(user)?.into_iter().next().map(|(key, _)| key))
+    }
+
+    /// Like [`Self::in_shared_account`], for the account of a job's owner. Only keys of this cluster count, because the
+    /// others, such as those of a `dev` cluster, are the owner's.
+    pub fn in_own_account(&self, user: Option<(&User, &Path)>) -> io::Result<Option<PathBuf>> {
+        let uid = uid_of(user);
+        if let Some((found, _)) = self.memory.lock().results.get(&uid).filter(|(_, at)| at.elapsed() < CACHE_LIFETIME) {
             return Ok(found.clone());
         }
 
-        memory.node_dirs.extend(running_node_dirs());
-        let node_dirs = memory.node_dirs.clone();
-        // A home may hang, which must not hold up the jobs of other users.
-        drop(memory);
-
-        let found = as_user(user.map(|(ids, _)| ids), || {
-            let mut places = default_places(user.map(|(_, home)| home), uid)?;
-            places.extend(node_dirs);
-            self.first_key_in(&places)
-        })??;
+        let found = self.search(user)?.into_iter().find(|(_, cluster)| *cluster == self.cluster).map(|(key, _)| key);
         self.memory.lock().results.insert(uid, (found.clone(), Instant::now()));
         Ok(found)
     }
 
-    fn first_key_in(&self, places: &[PathBuf]) -> io::Result<Option<PathBuf>> {
-        for place in places {
-            let keys = slow_mounts::access(place, readable_keys)??;
-            if let Some((key, _)) = keys.into_iter().find(|(_, cluster)| *cluster == self.cluster) {
-                return Ok(Some(key));
-            }
-        }
-        Ok(None)
+    /// Holds no lock while it reads, because a home that hangs must not hold up the jobs of other users.
+    fn search(&self, user: Option<(&User, &Path)>) -> io::Result<Vec<(PathBuf, String)>> {
+        let node_dirs = self.node_dirs();
+        as_user(user.map(|(ids, _)| ids), || {
+            let mut places = default_places(user.map(|(_, home)| home), uid_of(user))?;
+            places.extend(node_dirs);
+            keys_in(&places)
+        })?
     }
+
+    fn node_dirs(&self) -> BTreeSet<PathBuf> {
+        let mut memory = self.memory.lock();
+        if memory.scanned_at.is_none_or(|at| at.elapsed() >= CACHE_LIFETIME) {
+            memory.node_dirs.extend(running_node_dirs());
+            memory.scanned_at = Some(Instant::now());
+        }
+        memory.node_dirs.clone()
+    }
+}
+
+fn uid_of(user: Option<(&User, &Path)>) -> u32 {
+    user.map_or(geteuid().as_raw(), |(ids, _)| ids.uid)
+}
+
+fn keys_in(places: &[PathBuf]) -> io::Result<Vec<(PathBuf, String)>> {
+    let mut keys = Vec::new();
+    for place in places {
+        keys.extend(slow_mounts::access(place, readable_keys)??);
+    }
+    Ok(keys)
 }
 
 /// The directories that hold data or identities by default. Root can read those in every home.
@@ -179,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn only_keys_of_this_clusters_nodes_and_administrators_count() {
+    fn only_the_keys_of_nodes_and_administrators_are_found() {
         let node = ("pki/ca.key", "pki/node.pem");
         let identity = ("key.pem", "cert.pem");
         for (place, files, uri, counts) in [
@@ -188,7 +206,6 @@ mod tests {
             (".config/hodei/identity-2", identity, "spiffe://lab/admin/1", true),
             ("named", identity, "spiffe://lab/admin/1", true),
             (".config/hodei/identity", identity, "spiffe://lab/user/1", false),
-            (".local/share/hodei", node, "spiffe://dev/node/1", false),
         ] {
             let home = tempfile::tempdir().unwrap();
             let config = home.path().join(".config/hodei");
@@ -197,9 +214,11 @@ mod tests {
             write_identity(&home.path().join(place), files, uri);
 
             let places = default_places(Some(home.path()), 1_000).unwrap();
-            let found = KeySearch::new("lab".to_owned()).first_key_in(&places).unwrap();
+            let mut found = keys_in(&places).unwrap();
+            found.retain(|(key, _)| key.starts_with(home.path()));
 
-            assert_eq!(found, counts.then(|| home.path().join(place).join(files.0)), "{uri} in {place}");
+            let expected = counts.then(|| (home.path().join(place).join(files.0), "lab".to_owned()));
+            assert_eq!(found.pop(), expected, "{uri} in {place}");
         }
     }
 }

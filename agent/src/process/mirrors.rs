@@ -88,6 +88,14 @@ impl Mirrors {
         Ok(root)
     }
 
+    /// Removes the mirrors of an account that has no sandbox.
+    pub fn remove(&self, account: &Account) -> io::Result<()> {
+        let root = self.dir.join(account.ids.uid.to_string());
+        let mut known = self.known.lock();
+        known.remove(&root);
+        fs::remove_dir_all(root)
+    }
+
     /// Updates all mirrors whose sources have changed, including those that an earlier agent process has created.
     pub fn refresh(&self) {
         let version = version();

@@ -214,7 +214,7 @@ pub fn self_test(program: &Program, owners: &Owners, work: &Path) -> Result<(), 
         reap(spawned.pid).map(drop)
     };
     let test_result = run();
-    let cleanup_result = job_dir::remove(&scratch);
+    let cleanup_result = job_dir::remove(&scratch).and_then(|()| owners.mirrors.remove(&account));
     test_result.and(cleanup_result).map_err(|error| error.to_string())
 }
 

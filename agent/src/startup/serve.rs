@@ -457,7 +457,7 @@ async fn jobs_read_keys(options: &Options, keys: &Arc<KeySearch>) -> bool {
     let keys = Arc::clone(keys);
     blocking(move || {
         let Ok(user) = accounts.resolve("") else { return false };
-        keys.find(user.as_ref().map(Account::with_home)).is_ok_and(|key| key.is_some())
+        keys.in_shared_account(user.as_ref().map(Account::with_home)).is_ok_and(|key| key.is_some())
     })
     .await
 }

@@ -270,6 +270,7 @@ pub fn session(worker: WorkerId) -> SessionRef {
     SessionRef { worker, session: SessionId(1) }
 }
 
-fn isolates_users() -> (String, String) {
+/// The label of an agent that runs as root.
+pub fn isolates_users() -> (String, String) {
     ("hodei.isolate".into(), "users".into())
 }

@@ -22,14 +22,14 @@ async fn a_batch_script_gets_its_variables_and_writes_its_file() {
 
     let flags = ["sbatch", "-o", "%x-%A_%2a.out", "--parsable", "--wait"];
     let submitted = cli.run(&[&flags[..], &[&script, "it's"]].concat()).await.expect(7);
-    assert!(submitted.stderr.contains("uses API_TOKEN"), "{}", submitted.stderr);
+    assert!(!submitted.stderr.contains("warning"), "{}", submitted.stderr);
     let number = submitted.text();
     let output = fs::read_to_string(format!("{dir}/fit-{number}_03.out")).unwrap();
-    assert!(output.starts_with(&format!("{number} 3 0 it's [{dir}] []\n")), "{output}");
+    assert!(output.starts_with(&format!("{number} 3 0 it's [{dir}] [hidden]\n")), "{output}");
     assert_eq!(cli.run(&["job", "logs", "-f", &number, "--task", "3"]).await.text(), output.trim());
 
     let here = cli.ok(&["job", "run", "--here", "--", "sh", "-c", "echo \"$(pwd -P) [$DATA] [$API_TOKEN]\""]).await;
-    assert_eq!(here, format!("{} [{dir}] []", fs::canonicalize(dir).unwrap().display()));
+    assert_eq!(here, format!("{} [{dir}] [hidden]", fs::canonicalize(dir).unwrap().display()));
 }
 
 /// The task on the second machine counts without a pause until the file `enough` exists.

@@ -39,7 +39,7 @@ async fn a_root_agent_isolates_users_but_not_administrators() {
     let mut cluster = Cluster::one().await;
     cluster.agent(&[0], &[]).await;
     let admin = cluster.cli();
-    admin.ok(&["team", "put", "lab"]).await;
+    admin.ok(&["team", "put", "lab", "--no-members"]).await;
     let (ana, is_warned) = invite(&cluster, "ana", &[]).await;
     let (bob, _) = invite(&cluster, "bob", &["--account", "daemon"]).await;
     let (eve, _) = invite(&cluster, "eve", &["--account", "root"]).await;
@@ -71,7 +71,7 @@ async fn a_root_agent_isolates_users_but_not_administrators() {
 async fn an_agent_that_cannot_isolate_serves_its_team_unless_it_can_read_keys() {
     let mut cluster = Cluster::one().await;
     prevent_isolation(&cluster);
-    cluster.cli().ok(&["team", "put", "lab"]).await;
+    cluster.cli().ok(&["team", "put", "lab", "--no-members"]).await;
     let whoami = ["job", "run", "--team", "lab", "--", "id", "-un"];
 
     // This agent has the node's account, and finds its data directory in no default place.

@@ -175,7 +175,7 @@ async fn a_captured_environment_reaches_the_job_and_no_other_user() {
     admin.ok(&["job", "cancel", &array]).await;
     let ended = admin.run(&["-o", "json", "job", "wait", &array]).await.text();
     assert!(ended.contains(&array) && !ended.contains("token-of-ana"));
-    check(&admin.ok(&["-o", "quiet", "job", "retry", &array, "--memory", "64MiB"]).await).await;
+    check(&admin.ok(&["-o", "quiet", "job", "retry", &array]).await).await;
 }
 
 #[tokio::test]

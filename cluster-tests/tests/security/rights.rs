@@ -98,6 +98,7 @@ async fn the_rollback_of_a_revoked_user_is_held_and_is_a_finding() {
     cluster.agent(&[0], &[]).await;
     let admin = cluster.cli();
     let ana = enrol(&cluster, "ana").await;
+    admin.ok(&["cluster", "set", "--rights", "owners"]).await;
     let file = "name = 'release'\njobs.deploy.run = 'until test -e gate; do sleep 0.1; done; false'\n\
                 jobs.back = {depends_on = 'deploy', if = 'failure', undoes = 'deploy', run = 'true'}";
     fs::write(cluster.dir().join("release.toml"), file).unwrap();

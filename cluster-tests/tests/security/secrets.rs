@@ -234,6 +234,7 @@ async fn no_job_gets_a_provider_s_key_and_a_revoked_user_s_job_gets_no_secret() 
     assert!(refused.stderr.contains("may not use the secret big/key"), "{}", refused.stderr);
 
     put(&cluster, "db", "for everybody").await;
+    cli.ok(&["secret", "allow", "db", "--everybody"]).await;
     let token = cli.ok(&["token", "create", "--role", "user", "--name", "ana", "-o", "quiet"]).await;
     let ana = cli.clone().with_identity(dir.join("ana"));
     ana.ok(&["enroll", &cluster.addresses()[0], "--token", &token]).await;

@@ -131,8 +131,8 @@ const SCHEDULER_FLAGS: &[Group] = &[
 ];
 
 const SCHEDULE_FLAGS: &[Group] = &[
-    ("What runs", &["file", "template", "param", "send", "input-file", "team"]),
-    ("When it runs", &["cron", "timezone", "missed", "overlap", "expect-success-within"]),
+    ("What runs", &["file", "template", "param", "no-param", "send", "input-file", "no-files", "team"]),
+    ("When it runs", &["cron", "timezone", "missed", "overlap", "expect-success-within", "no-expect-success-within"]),
 ];
 
 const NODE_FLAGS: &[Group] = &[

@@ -67,7 +67,7 @@ use hodei_server::{
         work::{self, Work},
     },
 };
-use hodei_state::{FEATURE_LEVEL, command::Command, ids::Caller, key::Scope};
+use hodei_state::{FEATURE_LEVEL, access::CONFINEMENT_LEVEL, command::Command, ids::Caller, key::Scope};
 use hodei_test_support::fixture::{ADMIN, WORKER, founding};
 use serde_json::{Value, json};
 use tokio::{sync::watch, time::Instant};
@@ -119,7 +119,16 @@ impl Node {
         Self::with_worker_labels(BTreeMap::new()).await
     }
 
+    /// A cluster that has not been finalized to the level that ends shared rights.
+    async fn with_shared_rights() -> Self {
+        Self::at_level(CONFINEMENT_LEVEL - 1, BTreeMap::new()).await
+    }
+
     async fn with_worker_labels(labels: BTreeMap<String, String>) -> Self {
+        Self::at_level(FEATURE_LEVEL, labels).await
+    }
+
+    async fn at_level(level: u32, labels: BTreeMap<String, String>) -> Self {
         hodei_client::install_crypto();
         let root = tempfile::tempdir().unwrap();
         let dir = Arc::new(DataDir::open(root.path()).unwrap());
@@ -131,10 +140,9 @@ impl Node {
         let handle = hodei_raft::start(config, peers.clone()).await.unwrap();
         handle.initialize().await.unwrap();
         for mut envelope in founding() {
-            // Pipelines and API keys need the newest level.
             match &mut envelope.command {
-                Command::Init(init) => init.feature_level = FEATURE_LEVEL,
-                Command::UseToken(used) => used.feature_level = FEATURE_LEVEL,
+                Command::Init(init) => init.feature_level = level,
+                Command::UseToken(used) => used.feature_level = level,
                 Command::OpenSession(open) => open.info.labels.clone_from(&labels),
                 _ => {}
             }

@@ -206,7 +206,7 @@ fn a_large_array_is_taken_over_without_copies_and_removed_in_parts() {
     while cluster.sweep_once().is_some() {}
     let left = cluster.state.rows_from(RowKey::Bundle([0; 32])).map(|(key, _)| key);
     let left: Vec<_> = left.collect();
-    assert!(matches!(left[..], [RowKey::UsageClock, RowKey::WorkerPast(_)]), "{left:?}");
+    assert!(matches!(left[..], [RowKey::Rights, RowKey::UsageClock, RowKey::WorkerPast(_)]), "{left:?}");
 }
 
 #[test]

@@ -584,7 +584,8 @@ impl World {
 
 #[test]
 fn an_administrator_follows_only_versions_of_administrators() {
-    let mut world = World::new(FEATURE_LEVEL, 0);
+    // Only shared rights let a user add a version to an administrator's template.
+    let mut world = World::new(hodei_state::access::CONFINEMENT_LEVEL - 1, 0);
     world.put_template(ADMIN, 1);
     world.put_template(USER, 2);
     world.put(ADMIN, MissedRuns::Latest);

@@ -473,7 +473,10 @@ impl Plan {
 
     /// Refuses to run the job as a user who can read the keys of a node or an administrator.
     fn check_keys(&self, user: Option<&Account>) -> Result<(), StartError> {
-        let found = self.settings.keys.find(user.map(Account::with_home));
+        let keys = &self.settings.keys;
+        let account = user.map(Account::with_home);
+        let found =
+            if self.owners().is_some() { keys.in_own_account(account) } else { keys.in_shared_account(account) };
         let Some(key) = found.map_err(|error| StartError::io("the search for readable keys", &error))? else {
             return Ok(());
         };

@@ -45,7 +45,6 @@ async fn names_stand_beside_ids_and_a_user_key_of_an_administrator_has_a_users_r
             assert_eq!(as_admin(&node.api, scope).oneshot(put).await.unwrap().status(), expected, "{name}");
         }
     };
-    put_limits(Scope::User, 200).await;
     assert_eq!(node.send(request("PATCH", "/cluster", &json!({ "rights": "mine" }))).await.0, 400);
     assert_eq!(node.send(request("PATCH", "/cluster", &json!({ "rights": "owners" }))).await.0, 200);
     assert_eq!(node.get("/api/v1/cluster").await.1["rights"], "owners");

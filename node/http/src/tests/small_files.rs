@@ -72,7 +72,7 @@ async fn small_files_travel_with_the_messages_of_their_job() {
     assert!(node.handle.view().state.bundles().map(|bundle| bundle.unclaimed).eq([0; 3]));
 
     let job = array["id"].as_str().unwrap().replace("job_", "").parse().unwrap();
-    for (rights, count) in [(Rights::Shared, 1), (Rights::Private, 0)] {
+    for (rights, count) in [(Rights::Owners, 1), (Rights::Private, 0)] {
         commit(AccessCommand::SetRights { rights, extensions: Extensions::default() }.into()).await;
         let other = Call::new(Caller::User(UserId(77)), deadline::after(None));
         let file = Some(RequestedOutput { path: "out".to_owned(), tasks: vec![4..=4, 5..=5] });

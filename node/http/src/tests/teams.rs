@@ -88,6 +88,7 @@ async fn members_read_what_is_redacted_for_others() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_name_means_the_callers_own() {
     let node = Node::start().await;
+    ask(&node.router, "PATCH /cluster", json!({ "rights": "owners" }), 200).await;
     let ana = node.enroll("ana", 11).await;
     let bob = node.enroll("bob", 12).await;
     for (noun, body) in
@@ -166,7 +167,7 @@ async fn only_the_owner_reads_captured_values() {
     let path = format!("/jobs/{}", job["id"].as_str().unwrap());
     // The owner's copy is as private as the original.
     ask(&ana, "POST /jobs", json!({ "spec": job["spec"] }), 201).await;
-    for rights in ["shared", "owners", "private"] {
+    for rights in ["owners", "private"] {
         ask(admin, "PATCH /cluster", json!({ "rights": rights }), 200).await;
         assert_eq!(get(&ana, &path).await["spec"]["env"], spec["env"]);
         for other in [&bob, admin] {
@@ -324,10 +325,9 @@ async fn only_the_owner_changes_the_file_of_a_retry() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_retry_does_not_silently_run_the_file_of_another_user() {
-    let node = Node::start().await;
+    let node = Node::with_shared_rights().await;
     let ana = node.enroll("ana", 11).await;
     let bob = node.enroll("bob", 12).await;
-    ask(&node.router, "PATCH /cluster", json!({ "rights": "shared" }), 200).await;
     let first = ask(&ana, "POST /pipelines/run", json!({ "file": "name = 'p'\njobs.a.run = 'old'" }), 201).await;
     let retry_first = cancel_for_retry(&ana, &first).await;
     let retry_second = cancel_for_retry(&bob, &ask(&bob, &retry_first, json!({}), 201).await).await;

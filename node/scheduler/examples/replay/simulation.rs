@@ -240,7 +240,8 @@ impl Replica {
     fn add_worker(&mut self, worker: WorkerId, cores: usize) -> Result<(), String> {
         self.enroll(worker.0, Role::Agent)?;
         let capacity = Capacity { slots: cores as u32, cpu_millis: cores as u64 * 1_000, ..Capacity::default() };
-        let info = AgentInfo { capacity, ..AgentInfo::default() };
+        let labels = [("hodei.isolate".to_owned(), "users".to_owned())].into();
+        let info = AgentInfo { capacity, labels, ..AgentInfo::default() };
         let open = OpenSession { on: session(worker), previous: None, info, adopted: Vec::new(), dead: Vec::new() };
         self.apply(Caller::Agent(worker), Command::OpenSession(Box::new(open)))?;
         self.apply(NODE, Command::AttachWorker { worker: session(worker), stream: 1, gateway: 1 }).map(drop)

@@ -496,7 +496,7 @@ fn only_the_owner_chooses_what_runs_with_a_captured_environment_and_where() {
 
 #[test]
 fn a_revoked_users_jobs_wait_for_an_administrator() {
-    let mut world = team();
+    let mut world = shared_team();
     for (user, command) in [(ANA, job(1, "train")), (ANA, array(4, plain())), (BOB, job(2, "other"))] {
         world.apply(user, command);
     }

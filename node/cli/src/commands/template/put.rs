@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use hodei_api_types::{json::PutTemplate, pipelinefile};
-use hodei_proto::v1::PutTemplateRequest;
+use hodei_proto::v1::{GetTemplateRequest, PutTemplateRequest};
 
 use crate::{
     Global,
@@ -34,7 +34,7 @@ pub struct Args {
 }
 
 impl Args {
-    pub async fn run(self, global: &Global) -> CommandResult {
+    pub async fn run(mut self, global: &Global) -> CommandResult {
         let (file, name) = read_text(&self.file, "pipeline")?;
         if let Err(error) = pipelinefile::params(&file) {
             let error = error.with_suggestion();
@@ -45,6 +45,12 @@ impl Args {
 
         let client = global.client()?;
         check_pipeline_level(&client, &file).await?;
+        if self.team.resolve(None).is_some()
+            && client.read(&GetTemplateRequest { name: self.name.clone() }).await.is_ok()
+        {
+            // The team of a template never changes.
+            self.team.ignore_variable(None);
+        }
         let team = self.team.resolve_existing(&client, None).await?;
         let message = PutTemplateRequest { name: self.name.clone(), file, team };
         let answer = client.write(&message).await?;

@@ -16,7 +16,7 @@ use hodei_state::{
 use uuid::Uuid;
 
 use super::machine::{Machine, Start};
-use crate::world::{NODE, World};
+use crate::world::{NODE, World, isolates_users};
 
 enum Order {
     Withhold(Vec<v1::WithheldGpu>),
@@ -64,7 +64,7 @@ impl Host {
 
         let info = AgentInfo {
             capacity: Capacity { slots: 12, gpu: self.machine.gpu_count(), ..Capacity::default() },
-            labels: [("hodei.agent".to_owned(), agent::NEWEST.to_string())].into(),
+            labels: [("hodei.agent".to_owned(), agent::NEWEST.to_string()), isolates_users()].into(),
             hostname: self.name.clone(),
             ..AgentInfo::default()
         };

@@ -75,7 +75,12 @@ pub fn job(state: &State, selector: Option<&JobSelector>, caller: Caller) -> Res
 /// the job is another user's, another user has a newer job of that name, or its owner has other live jobs of that
 /// name.
 pub fn select_job(state: &State, text: &str, caller: Caller) -> Result<JobId, SelectError> {
-    let found = state.find_job(text, caller);
+    let found = match (state.find_job(text, caller), state.newest_named(array_part(text))) {
+        (Err(SelectError::Unknown), Some(newest)) if are_administrators(caller, newest.owner) => {
+            state.find_job(text, newest.owner)
+        }
+        (found, _) => found,
+    };
     let (name, job_or_array) = match &found {
         Ok(job) => state.task(*job).map_or((text, *job), |(array, _)| (array_part(text), array)),
         Err(SelectError::NoJob { array, .. }) => (array_part(text), *array),
@@ -95,6 +100,11 @@ pub fn select_job(state: &State, text: &str, caller: Caller) -> Result<JobId, Se
         note_same_name(("job", name), whose, job_or_array.0, live);
     }
     found
+}
+
+/// Even under private rights, a name reaches the work of a fellow administrator, who has the caller's rights anyway.
+fn are_administrators(caller: Caller, owner: Caller) -> bool {
+    matches!((caller, owner), (Caller::Admin(_), Caller::Admin(_)))
 }
 
 pub(super) fn array_part(selector: &str) -> &str {
@@ -202,6 +212,7 @@ pub fn pipeline<'a>(state: &'a State, text: &str, caller: Caller) -> Result<&'a 
     let chosen = candidates()
         .find(|pipeline| pipeline.owner == caller)
         .or_else(|| candidates().find(|pipeline| !state.is_private() || is_of_team(pipeline)))
+        .or_else(|| candidates().next().filter(|newest| are_administrators(caller, newest.owner)))
         .or_else(|| same_name().find(|pipeline| pipeline.owner == caller));
     if let Some(chosen) = chosen {
         note_owner(state, ("pipeline", text), caller, chosen.owner, newest_owner.unwrap_or(chosen.owner));

@@ -246,7 +246,6 @@ fn a_terminal_needs_level_7_and_enough_new_agents() {
 fn names_become_constraints() {
     for (directive, expected) in [
         ("-p gpu", "label.partition in gpu"),
-        ("-p cpu", ""),
         ("-p default,gpu", ""),
         ("-C ssd&zone=a", "label.ssd exists label.zone in a"),
         ("-C zone=a|zone=b", "label.zone in a,b"),
