@@ -382,6 +382,12 @@ pub const FILES: &[Row] = &[
         Shown::Needless("the next start removes the directory"),
         NOT_READ,
     ),
+    agent(
+        "mirrors/**",
+        "what isolated jobs see as `/etc`",
+        Shown::Needless("the next agent builds them again"),
+        NOT_READ,
+    ),
     agent("work/**", "the jobs' own files", Shown::Needless("the next agent removes them unread"), NOT_READ),
 ];
 

@@ -50,7 +50,7 @@ async fn a_root_agent_isolates_users_but_not_administrators() {
         assert_eq!(user.ok(&whoami).await, expected);
     }
     let declined = eve.run(&whoami).await.expect(126);
-    assert!(declined.stderr.contains("pki/ca.key, which its Unix user root can read"), "{}", declined.stderr);
+    assert!(declined.stderr.contains("identity/key.pem, which its Unix user root can read"), "{}", declined.stderr);
 
     let job = ana.ok(&["-o", "quiet", "job", "submit", "--hold", "--", "true"]).await;
     assert_refused(&bob, &["job", "cancel", &job], "belongs to ana").await;
@@ -75,6 +75,7 @@ async fn an_agent_that_cannot_isolate_serves_its_team_unless_it_can_read_keys() 
     let whoami = ["job", "run", "--team", "lab", "--", "id", "-un"];
 
     // This agent has the node's account, and finds its data directory in no default place.
+    fs::remove_dir_all(cluster.dir().join("home/.config/hodei")).unwrap();
     start_team_agent(&mut cluster, &[]).await;
     let (ana, is_warned) = invite(&cluster, "ana", &[]).await;
     assert!(is_warned);
