@@ -44,7 +44,7 @@ def test_a_job_from_its_files_to_its_outputs(cluster):
 
 
 def test_a_download_gives_what_exists_and_names_the_rest(cluster, caplog):
-    job = cluster.run("test $HODEI_TASK_ID = 1 && ln -s nowhere best", spec={"array": {"count": 2}}, outputs="best")
+    job = cluster.run("test $HODEI_TASK_ID = 1 && ln -s nowhere best", spec={"array": {"count": 2}}, outputs="b*")
     with pytest.raises(hodei.NotFound, match="1 jobs or tasks did not succeed"):
         job.download("out")
     assert Path("out/1/best").is_symlink() and "out/1/best is a link whose target was not kept" in caplog.text

@@ -57,7 +57,7 @@ def test_a_name_means_ones_own_then_that_of_the_team(users, caplog):
         bob.job("build")
     bob.run("true", name="build")
     assert ana.job("build").id == own.id
-    assert "bob has a newer one" in caplog.text
+    assert "bob has a newer one" not in caplog.text
     assert ci.job("build").id == own.id
     assert "means the job of ana" in caplog.text
 
