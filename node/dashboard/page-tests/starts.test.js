@@ -47,15 +47,15 @@ describe("what starts when", { concurrency: 3 }, () => {
     await bob.page.getByText("bob may not use the secret hers").waitFor();
     await succeeds("templates/read");
 
-    bob.hodei(["template", "put", "read", "-f", "-"], file("true"));
-    await press(ana.page, "templates/read");
+    bob.hodei(["template", "put", "steal", "-f", "-"], file("true"));
+    await press(ana.page, "templates/steal");
     await ana.page.getByText("bob may not use the secret hers, but put this version").waitFor();
     await ana.page.go("templates");
-    await succeeds("templates/read@2");
+    await succeeds("templates/steal@1");
 
     const admin = await openWith(undefined, "security");
-    await admin.locator("tr", { hasText: "hers" }).getByRole("cell", { name: "ana", exact: true }).waitFor();
-    await admin.go("audit?who=bob&on=read");
+    await admin.locator("tr", { hasText: "hers" }).getByRole("cell", { name: /\bana\b/ }).waitFor();
+    await admin.go("audit?who=bob&on=steal");
     await admin.locator("tr", { hasText: "Save template" }).getByRole("cell", { name: "bob", exact: true }).waitFor();
     assert.equal(await admin.getByRole("cell", { name: "ana", exact: true }).count(), 0);
     await admin.context().close();
