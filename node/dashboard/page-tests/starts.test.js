@@ -54,7 +54,10 @@ describe("what starts when", { concurrency: 3 }, () => {
     await succeeds("templates/steal@1");
 
     const admin = await openWith(undefined, "security");
-    await admin.locator("tr", { hasText: "hers" }).getByRole("cell", { name: /\bana\b/ }).waitFor();
+    await admin
+      .locator("tr", { hasText: "hers" })
+      .getByRole("cell", { name: /\bana\b/ })
+      .waitFor();
     await admin.go("audit?who=bob&on=steal");
     await admin.locator("tr", { hasText: "Save template" }).getByRole("cell", { name: "bob", exact: true }).waitFor();
     assert.equal(await admin.getByRole("cell", { name: "ana", exact: true }).count(), 0);
