@@ -73,7 +73,7 @@ shows_line() {
   grep -qxF -- "$(masked <<< "$1")" <<< "$text"
 }
 
-is_started() { [[ $(hodei job logs train) == started ]]; }
+is_started() { [[ $(hodei job logs "$(hodei job list --user ana --state running --output quiet)") == started ]]; }
 
 test_page() {
   local lines line
