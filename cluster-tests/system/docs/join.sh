@@ -107,7 +107,7 @@ test_beside_dev() {
   enter "$(invitation bob)"
   wait_for "the way to dev" shows 'no longer the default; use it with: export HODEI_SERVER='
   enter 'hodei-node job run --name beside -- true'
-  hodei job get beside &> /dev/null
+  expect_in "the jobs of bob" beside "$(hodei job list --user bob)"
   stop dev
   enter 'hodei-node job get beside'
 }
