@@ -154,7 +154,7 @@ async fn upgrade(released: &Path, report: &mut Report) {
     report.step("the upgrade is finalized");
     cluster.cli().ok(&["cluster", "upgrade", "finalize"]).await;
     check(&cluster, released).await;
-    report.step("the jobs of two users go on under private rights");
+    report.step("the jobs of two users continue under private rights");
     users::finish(&cluster, &users).await;
     report.step("files in parts pass between both versions of the command line and the agent");
     files::round_trips(&cluster, released, [on(0), on(old_agent)]).await;
