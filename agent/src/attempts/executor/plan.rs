@@ -3,9 +3,11 @@
 //! The steps have a fixed order, so that the next agent process can clean up after a crash at any point: a slot with
 //! its watchdog, the cgroup, the intent on disk, the private directory, the inputs, the process.
 
+mod command;
+mod environment;
+mod user;
+
 use std::{
-    collections::BTreeMap,
-    env,
     ffi::CString,
     io,
     os::fd::OwnedFd,
@@ -17,13 +19,11 @@ use std::{
     time::Duration,
 };
 
-use hodei_common::SUBMITTER_VARIABLE;
-use hodei_proto::v1::{self, Checkpoint, JobOwner, JobSpec, OutputPolicy, command::Kind};
+use hodei_proto::v1::{Checkpoint, JobOwner, JobSpec, OutputPolicy};
 use nix::libc;
 
 use super::{
     limits::Limiter,
-    script,
     secrets::Secrets,
     slots::{Slot, Slots, Workspace, group_name},
     stable_dir,
@@ -39,19 +39,16 @@ use crate::{
         container::Container,
         gpu::{self, GpuId},
         gpu_isolation::GpuIsolation,
-        job_dir::{self, Access, JobDir, User, gate},
+        job_dir::{self, Access, gate},
         keys::KeySearch,
-        slow_mounts,
     },
     log::capture::WhenFull,
     process::{
-        account::{Account, Accounts, Login},
-        lookup, notes,
-        owners::{ACCOUNT_ADVICE, Owners},
+        account::{Account, Accounts},
+        owners::Owners,
         sandbox::Layout,
-        spawn::{FORK_LOCK, Image, SOCKET_FD, c_string},
-        start_error::{StartError, StartErrorKind},
-        terminal::{interactive, program::with_path_search},
+        spawn::Image,
+        start_error::StartError,
     },
     slurm,
     store::{
@@ -69,7 +66,6 @@ use crate::{
     },
 };
 
-const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The time between SIGTERM and SIGKILL if the job or its cancellation does not name one.
 pub const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// The private directory of a container's first job. Build tools record absolute paths, so the jobs of a pipeline need
@@ -439,79 +435,6 @@ impl Plan {
         }
     }
 
-    /// Checks that the job may be started, and returns its account; `None` for the agent's own.
-    fn user(&self) -> Result<Option<Account>, StartError> {
-        let secrets = self.job.secrets.check(&self.job.spec);
-        if !self.job.cannot_start.is_empty() {
-            // Report the node's message, but classify it as a missing secret if that applies.
-            let mut error = StartError::other(self.job.cannot_start.clone());
-            if let Err(missing) = secrets {
-                error.kind = missing.kind;
-            }
-            return Err(error);
-        }
-        secrets?;
-
-        let user = match self.owners() {
-            Some(owners) => self.isolated_user(owners)?,
-            None => self.settings.accounts.resolve(&self.job.spec.user)?,
-        };
-        if self.is_confined() && !user.as_ref().is_some_and(|user| user.is_generated) {
-            self.check_keys(user.as_ref())?;
-        }
-        Ok(user)
-    }
-
-    fn is_confined(&self) -> bool {
-        self.job.owner.as_ref().is_some_and(|owner| owner.is_confined)
-    }
-
-    /// The accounts of owners, if this job is isolated.
-    fn owners(&self) -> Option<&Owners> {
-        self.settings.owners.as_ref().filter(|_| self.settings.isolation == Isolation::All || self.is_confined())
-    }
-
-    /// Refuses to run the job as a user who can read the keys of a node or an administrator.
-    fn check_keys(&self, user: Option<&Account>) -> Result<(), StartError> {
-        let keys = &self.settings.keys;
-        let account = user.map(Account::with_home);
-        let found =
-            if self.owners().is_some() { keys.in_own_account(account) } else { keys.in_shared_account(account) };
-        let Some(key) = found.map_err(|error| StartError::io("the search for readable keys", &error))? else {
-            return Ok(());
-        };
-
-        let name = user.map_or_else(Login::own, |user| user.login.clone()).name;
-        Err(StartError::not_permitted(format!(
-            "this worker cannot isolate the job from {}, which its Unix user {name} can read; use another account",
-            key.display()
-        )))
-    }
-
-    fn isolated_user(&self, owners: &Owners) -> Result<Option<Account>, StartError> {
-        let accounts = &self.settings.accounts;
-        let requested = &self.job.spec.user;
-
-        // An administrator may name any user. So a job of `--here` can run as the submitter, whose directory it needs.
-        if requested.is_empty()
-            && self.job.owner.as_ref().is_some_and(|owner| owner.is_admin && owner.account.is_empty())
-            && let Some(submitter) = self.job.spec.env.get(SUBMITTER_VARIABLE).filter(|name| !name.is_empty())
-            && let Ok(user) = accounts.resolve(submitter)
-        {
-            return Ok(user);
-        }
-
-        let user = owners.account(self.job.owner.as_ref(), requested, accounts)?;
-        let uses_owner_home = requested.is_empty() && !self.job.spec.env.contains_key("HOME");
-        if uses_owner_home
-            && let Some(user) = &user
-            && !user.is_generated
-        {
-            check_home(user)?;
-        }
-        Ok(user)
-    }
-
     /// Confines the job to its GPUs, and creates its private directory and sandbox.
     fn prepare_workspace(
         &self,
@@ -564,13 +487,6 @@ impl Plan {
         Some(Layout::new(user, job_dir::work_dir_of(&self.dirs.private), &owners.homes, requested))
     }
 
-    /// The image's working directory, if the job keeps it: the job has no files, and its user can enter the directory.
-    fn image_directory(&self, user: Option<&Account>) -> Option<PathBuf> {
-        let dir = self.settings.container.as_ref()?.directory.as_ref()?;
-        let is_kept = files::of(&self.job.spec).is_none() && lookup::may_enter(dir, user.map(|user| &user.ids));
-        is_kept.then(|| dir.clone())
-    }
-
     /// Resolves the job's program, environment and secrets. Blocking.
     pub fn process_spec(&self, user: Option<&Account>) -> Result<ProcessSpec, StartError> {
         Ok(ProcessSpec {
@@ -580,272 +496,4 @@ impl Plan {
             task_file_base64: None,
         })
     }
-
-    /// Checks that this machine has the job's account, home directory, working directory and program. Blocking.
-    pub fn check_machine(&self) -> Result<(), StartError> {
-        let user = self.user()?;
-        let ids = user.as_ref().map(|user| &user.ids);
-        let dir = access_as(ids, || self.working_directory(user.as_ref()))?;
-
-        let path = self.environment(user.as_ref()).remove("PATH").unwrap_or_default();
-        let find = |name: &str| access_as(ids, || lookup::program(name, &path, &dir, ids));
-        let program = match self.job.spec.command.as_ref().and_then(|command| command.kind.as_ref()) {
-            Some(Kind::Shell(shell)) => shell.cmd.clone(),
-            Some(Kind::Script(script)) => {
-                let words = script::interpreter(&script::text(script, self.has_checkpoint(), |name| find(name).ok()));
-                script::without_env(&words).unwrap_or(&words).first().cloned().unwrap_or_default()
-            }
-            None => String::new(),
-        };
-
-        // A program inside the job's private directory cannot be checked, because that directory does not exist now.
-        let is_in_private_dir =
-            self.job.spec.working_directory.is_empty() && program.contains('/') && !program.starts_with('/');
-        if is_in_private_dir || program.is_empty() { Ok(()) } else { find(&program).map(drop) }
-    }
-
-    fn image(&self, user: Option<&Account>) -> Result<Image, StartError> {
-        let ids = user.map(|user| &user.ids);
-        let dir = access_as(ids, || self.working_directory(user))?;
-        let env = self.environment(user);
-        let path = env.get("PATH").map_or("", String::as_str);
-        let (program, arguments) = self.command_line(path, &dir, ids)?;
-
-        let (program, arguments) = self.wrap_command(program, arguments).map_err(|error| exec_error(&error))?;
-        let environment: io::Result<_> = env.iter().map(|(name, value)| c_string(format!("{name}={value}"))).collect();
-        let environment = environment.map_err(|error| exec_error(&error))?;
-        let directory = c_string(dir).map_err(|error| exec_error(&error))?;
-        Ok(Image { program, arguments, environment, directory, user: ids.cloned() })
-    }
-
-    /// Resolves the job's command to a program and its arguments, given the job's `PATH` and working directory. A
-    /// script is written to the private directory.
-    fn command_line(&self, path: &str, dir: &Path, ids: Option<&User>) -> Result<(CString, Vec<CString>), StartError> {
-        let kind = self.job.spec.command.as_ref().and_then(|command| command.kind.as_ref());
-        let find = |name: &str, path: &str| access_as(ids, || lookup::program(name, path, dir, ids));
-
-        let (program, arguments): (_, io::Result<Vec<CString>>) = match kind {
-            Some(Kind::Shell(shell)) if !shell.cmd.is_empty() => {
-                let program = find(&shell.cmd, path)?;
-                let arguments = [&shell.cmd].into_iter().chain(&shell.args);
-                if slurm::is_single_task(&self.job.spec.env) {
-                    let command = [c_string(&program)].into_iter().chain(arguments.map(c_string));
-                    slurm::main_process(&self.write_script("", ids)?, command)
-                } else {
-                    (program, arguments.map(c_string).collect())
-                }
-            }
-            Some(Kind::Script(script)) if self.attempt_options().batch.is_some() => {
-                slurm::main_process(&self.write_script(&script.content, ids)?, [])
-            }
-            Some(Kind::Script(script)) => {
-                let text = script::text(script, self.has_checkpoint(), |name| {
-                    find(name, path).ok().filter(|found| found.is_absolute())
-                });
-                let file = self.write_script(script::file(script, &text), ids)?;
-
-                // The program is the interpreter in the script's `#!` line, and the script file is its last argument.
-                let shebang = script::interpreter(&text);
-                let interpreter =
-                    shebang.first().ok_or_else(|| StartError::not_found("the script names no interpreter"))?;
-                let empty_path = "";
-                let (program, words) = match (find(interpreter, empty_path), script::without_env(&shebang)) {
-                    (Ok(program), _) => (program, &shebang[..]),
-                    // The line starts with `env`, which the image lacks. Search PATH for the next word instead.
-                    (Err(_), Some(after_env)) => (find(&after_env[0], path)?, after_env),
-                    (Err(error), None) => return Err(error),
-                };
-                (program, words.iter().map(c_string).chain([c_string(&file)]).collect())
-            }
-            _ => return Err(StartError::other("the job names no command")),
-        };
-
-        let program = c_string(program).map_err(|error| exec_error(&error))?;
-        let arguments = arguments.map_err(|error| exec_error(&error))?;
-        Ok((program, arguments))
-    }
-
-    /// Wraps the command line in a helper process if necessary: [`interactive`] for an interactive job, or
-    /// [`with_path_search`] for a program whose path is not resolved yet.
-    fn wrap_command(&self, program: CString, arguments: Vec<CString>) -> io::Result<(CString, Vec<CString>)> {
-        let Some(attended) = &self.job.spec.attended else {
-            return if program.as_bytes().contains(&b'/') {
-                Ok((program, arguments))
-            } else {
-                with_path_search(program, arguments)
-            };
-        };
-
-        let v1::Attended { input, tty, term, rows, columns, keep_on_failure_ms } = attended.clone();
-        let settings = interactive::Settings {
-            private: self.dirs.private.clone(),
-            agent: nix::unistd::geteuid().as_raw(),
-            input,
-            terminal: tty.then_some((term, rows, columns)),
-            is_launcher: self.has_slurm_member(),
-            keep: Duration::from_millis(keep_on_failure_ms),
-            timeout: (self.job.spec.timeout_ms > 0).then(|| Duration::from_millis(self.job.spec.timeout_ms)),
-        };
-        let settings = serde_json::to_string(&settings).map_err(io::Error::other)?;
-
-        let words = [c_string("hodei-agent")?, c_string(interactive::COMMAND)?, c_string(settings)?, program];
-        Ok((c"/proc/self/exe".to_owned(), words.into_iter().chain(arguments).collect()))
-    }
-
-    fn has_slurm_member(&self) -> bool {
-        self.attempt_options().batch.is_some() || slurm::is_single_task(&self.job.spec.env)
-    }
-
-    fn has_checkpoint(&self) -> bool {
-        self.job.spec.files.as_ref().is_some_and(|files| !files.checkpoint.is_empty())
-    }
-
-    fn write_script(&self, text: &str, user: Option<&User>) -> Result<PathBuf, StartError> {
-        let _fork_guard = FORK_LOCK.lock();
-        match JobDir::open(&self.dirs.private).and_then(|dir| dir.write_new(job_dir::SCRIPT, text.as_bytes(), user)) {
-            Ok(()) => Ok(self.dirs.private.join(job_dir::SCRIPT)),
-            // Another process of the job's user has created the file. Fail only this job. Reporting a resource
-            // shortage, as for other errors, would stop the worker from accepting any job for a while.
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err(StartError::io("script", &error)),
-            Err(error) => Err(StartError::shortage("script", &error)),
-        }
-    }
-
-    /// Returns the job's working directory. It is checked here, because a failed start would not show whether the
-    /// directory or the program is missing. "Permission denied" passes the check, because a FUSE mount may be
-    /// accessible to the job's processes but not to the agent.
-    fn working_directory(&self, user: Option<&Account>) -> Result<PathBuf, StartError> {
-        let requested = self.job.spec.working_directory.as_str();
-        if requested.is_empty() {
-            return Ok(self.image_directory(user).unwrap_or_else(|| self.dirs.private.join(job_dir::FOLDER)));
-        }
-
-        let dir = Path::new(requested);
-        let invalid = |error: &str| StartError::no_directory(format!("working directory {requested}: {error}"));
-        let found = slow_mounts::metadata(dir);
-        if let Some(user) = user.filter(|user| user.is_generated)
-            && match &found {
-                Ok(meta) => meta.is_dir() && !lookup::may_enter(dir, Some(&user.ids)),
-                Err(error) => error.kind() == io::ErrorKind::PermissionDenied,
-            }
-        {
-            let name = &user.login.name;
-            return Err(StartError::not_permitted(format!(
-                "working directory {requested}: {name} cannot enter it; {ACCOUNT_ADVICE}"
-            )));
-        }
-
-        match found {
-            Ok(meta) if meta.is_dir() && dir.is_absolute() => Ok(dir.to_owned()),
-            Ok(_) if dir.is_absolute() => Err(invalid("not a directory")),
-            Ok(_) => Err(invalid("not an absolute path")),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(invalid("does not exist")),
-            Err(error) if error.kind() == io::ErrorKind::NotADirectory => Err(invalid("not a directory")),
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied && dir.is_absolute() => Ok(dir.to_owned()),
-            Err(error) => Err(StartError::io(&format!("working directory {requested}"), &error)),
-        }
-    }
-
-    /// The variables that a job can override.
-    ///
-    /// Only PATH, HOME, LANG and TMPDIR are inherited from the agent, plus the image's variables in a container. USER,
-    /// LOGNAME and SHELL are set as in a login shell. A job that runs as another user gets that user's HOME, USER,
-    /// LOGNAME and SHELL instead of the inherited ones.
-    fn default_environment(&self, user: Option<&Account>) -> BTreeMap<String, String> {
-        let inherited = |name: &str, default: &str| {
-            (name.to_owned(), env::var(name).ok().filter(|value| !value.is_empty()).unwrap_or(default.to_owned()))
-        };
-
-        let private = self.dirs.private.to_string_lossy();
-        let mut env = self.settings.container.as_ref().map_or_default(|container| container.environment.clone());
-        env.extend([
-            inherited("PATH", DEFAULT_PATH),
-            inherited("HOME", &private),
-            inherited("LANG", "C.UTF-8"),
-            inherited("TMPDIR", "/tmp"),
-        ]);
-        if self.owners().is_some() {
-            env.insert("TMPDIR".to_owned(), "/tmp".to_owned());
-        }
-
-        if let Some(user) = user {
-            env.insert("HOME".to_owned(), user.home.clone());
-            for name in ["USER", "LOGNAME", "SHELL"] {
-                env.remove(name);
-            }
-        }
-        let login = user.map_or_else(Login::own, |user| user.login.clone());
-        for (name, value) in [("USER", &login.name), ("LOGNAME", &login.name), ("SHELL", &login.shell)] {
-            env.entry(name.to_owned()).or_insert_with(|| value.clone());
-        }
-
-        let private_file = |name: &str| self.dirs.private.join(name).to_string_lossy().into_owned();
-        env.insert("HODEI_JOB_DIR".to_owned(), private_file(job_dir::FOLDER));
-        env.insert("HODEI_VALUES".to_owned(), private_file(notes::VALUES_FILE));
-        env.insert("HODEI_PROGRESS".to_owned(), private_file(notes::PROGRESS_FILE));
-        env.insert("HODEI_DECLINE".to_owned(), private_file(notes::DECLINE_FILE));
-        env
-    }
-
-    /// The job's whole environment.
-    fn environment(&self, user: Option<&Account>) -> BTreeMap<String, String> {
-        let mut env = self.default_environment(user);
-        env.extend(self.job.spec.env.iter().map(|(name, value)| (name.clone(), value.clone())));
-        env.extend(self.job.secrets.environment());
-        if let Some(resources) = self.job.spec.resources.as_ref().filter(|resources| resources.gpu_hundredths > 0) {
-            gpu::environment::limit_memory(&mut env, resources.gpu_hundredths);
-        }
-
-        // The following variables are set last, so that the job cannot override them.
-        if let Some(gpus) = &self.gpus {
-            let is_isolated = self.settings.gpu_isolation.is_some();
-            env.extend(if is_isolated { gpu::environment::isolated(gpus) } else { gpu::environment::of(gpus) });
-        }
-        env.extend([
-            ("HODEI_JOB_ID".to_owned(), self.key.job.to_string()),
-            ("HODEI_ATTEMPT".to_owned(), self.key.attempt.to_string()),
-            ("HODEI_FENCE".to_owned(), self.key.fence.to_string()),
-            ("HODEI_WORKER_ID".to_owned(), self.settings.worker_id.clone()),
-        ]);
-
-        if self.has_slurm_member() {
-            env.extend([slurm::directory_variable(&self.dirs.private)]);
-        }
-        if self.setup_timeout().is_some() {
-            env.insert("HODEI_SETUP_FD".to_owned(), SOCKET_FD.to_string());
-        }
-        if let Some(slot) = &self.warm_slot {
-            env.extend([
-                ("HODEI_WARM_FD".to_owned(), SOCKET_FD.to_string()),
-                ("HODEI_WARM_ATTEMPT".to_owned(), self.key.full_name()),
-                (warm::ID_VARIABLE.to_owned(), slot.clone()),
-            ]);
-        }
-        env
-    }
-}
-
-fn exec_error(error: &io::Error) -> StartError {
-    StartError::io("exec", error)
-}
-
-/// Checks that an account's home directory is available, so that jobs do not run on a machine that has lost the mount.
-/// A missing path directly below `/`, such as `/nonexistent`, is accepted: it marks an account without a home.
-fn check_home(Account { home, ids, login, .. }: &Account) -> Result<(), StartError> {
-    let subject = format!("home directory {home} of {}", login.name);
-    access_as(Some(ids), || {
-        match slow_mounts::metadata(Path::new(home)).map_err(|error| StartError::io(&subject, &error)) {
-            Err(error) if error.kind == StartErrorKind::Unreachable => Err(error),
-            Err(error) if error.kind == StartErrorKind::NotFound && Path::new(home).components().count() > 2 => Err(
-                StartError::no_directory(format!("{subject}: does not exist; create it, or give the job another HOME")),
-            ),
-            _ => Ok(()),
-        }
-    })
-}
-
-/// Runs `access` with the file permissions of the job's user. Use this for paths that a job names.
-fn access_as<T>(user: Option<&User>, access: impl FnOnce() -> Result<T, StartError>) -> Result<T, StartError> {
-    job_dir::as_user(user, access)
-        .map_err(|error| StartError::not_permitted(format!("cannot run as another user: {error}")))?
 }
