@@ -7,7 +7,7 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use hodei_api_types::log_entries::{self, GAP};
-use hodei_common::background::Background;
+use hodei_common::{background::Background, blocking::Budget};
 use hodei_logs::{
     filter::Filter,
     frame::LogKey,
@@ -40,8 +40,6 @@ use crate::{
 
 const MAX_PAGE_ENTRIES: u32 = 1_000;
 const MAX_MERGED_JOBS: usize = 10_000;
-/// How many of the newest jobs are searched for a label.
-const MAX_SCANNED_JOBS: usize = 10_000;
 /// A page exceeds this size only if it has a single entry.
 const MAX_PAGE_BYTES: usize = 1 << 20;
 /// How long the node that stores a log may be unreachable before the client gets an error. It may just be reconnecting.
@@ -143,10 +141,15 @@ impl Logs {
             jobs.extend(readable_pipeline_jobs(&state, call, &pipeline)?);
         }
 
-        // `label_selection` selects the jobs with the label: the existing ones now and, with `follow`, new ones later.
-        let mut label_selection = (!label.is_empty()).then(|| with_label(label, call.viewer()));
-        if let Some(select) = &mut label_selection {
-            jobs.extend(select(&state));
+        // The first selection searches all jobs for the label. With `follow`, later ones search only new jobs.
+        let mut future_jobs = None;
+        if !label.is_empty() {
+            let mut select = with_label(label, call.viewer());
+            let state = state.clone();
+            let search = Budget::Report.run(move || (select(&state), select));
+            let (labelled, select) = search.await.map_err(error::unavailable)?;
+            jobs.extend(labelled);
+            future_jobs = follow.then_some(select);
         }
 
         // Selectors, pipeline and label may match the same job.
@@ -157,7 +160,6 @@ impl Logs {
         }
 
         self.note_held_back(&state, |held| job_ids.contains(&held));
-        let future_jobs = label_selection.filter(|_| follow);
         let request = merge::Request { jobs, follow, future_jobs, since_ms, tail, attempt, filter, without_job_ends };
         Ok(self.merge(state, call.viewer(), request))
     }
@@ -262,19 +264,21 @@ fn with_name(job: JobId, name: Option<String>) -> NamedJob {
     NamedJob { job, name: name.unwrap_or_else(|| job.to_string()) }
 }
 
-/// Selects the readable jobs with a label, oldest first. Each call returns the jobs submitted since the previous call.
+/// Selects the readable jobs with a label, oldest first. Each call returns the jobs submitted since the previous call:
+/// at most one more than [`MAX_MERGED_JOBS`], which is enough to detect that there are too many.
 fn with_label(label: String, viewer: Viewer) -> Selection {
+    let position = |job: &Job| (job.submitted_index, job.submitted_offset);
     let mut seen = None;
     Box::new(move |state| {
-        let before = std::mem::replace(&mut seen, state.jobs_newest_first(None).next().map(|job| job.id));
+        let before = std::mem::replace(&mut seen, state.jobs_newest_first(None).next().map(position));
         let (name, value) = label.split_once('=').map_or((label.as_str(), None), |(name, value)| (name, Some(value)));
         let has_label = |job: &&Job| {
             let found = state.spec(job.id).and_then(|spec| spec.labels.get(name).cloned());
             found.is_some_and(|found| value.is_none_or(|value| value == found)) && state.may_read_job(viewer, job.id)
         };
 
-        let new = state.jobs_newest_first(None).take_while(|job| Some(job.id) != before);
-        let newest = new.take(MAX_SCANNED_JOBS).filter(has_label).take(MAX_MERGED_JOBS);
+        let new = state.jobs_newest_first(None).take_while(|job| Some(position(job)) > before);
+        let newest = new.filter(has_label).take(MAX_MERGED_JOBS + 1);
         let newest: Vec<_> = newest.map(|job| named_job(state, job.id)).collect();
         newest.into_iter().rev().collect()
     })
@@ -293,4 +297,36 @@ fn check_attempt_exists(job: JobId, newest: u32, request: &SubscribeLogsRequest)
     };
     let message = format!("job {job} has no attempt {}: {newest}", request.attempt);
     Err(error::not_found(error::code::UNKNOWN_ATTEMPT, message))
+}
+
+#[cfg(test)]
+mod tests {
+    use hodei_state::command::Command;
+    use hodei_test_support::fixture::{self, Replica};
+
+    use super::*;
+
+    fn submit(state: &mut State, number: u64, label: Option<&str>) {
+        let mut envelope = fixture::submission();
+        let Command::SubmitJob(job) = &mut envelope.command else { panic!("not a plain job") };
+        job.job = JobId(number.into());
+        job.spec.labels.extend(label.map(|label| (label.to_owned(), String::new())));
+        state.apply(100 + number, 0, state.stamp(), &envelope);
+    }
+
+    #[test]
+    fn a_label_selects_jobs_of_any_age_once() {
+        let mut state = Replica::new().state();
+        let mut select = with_label("study".to_owned(), fixture::submission().caller.into());
+        let mut selected = |state: &State| select(state).iter().map(|named| named.job.0).collect::<Vec<_>>();
+
+        submit(&mut state, 1, Some("study"));
+        for number in 2..10_010 {
+            submit(&mut state, number, None);
+        }
+        assert_eq!(selected(&state), [1]);
+
+        submit(&mut state, 20_000, Some("study"));
+        assert_eq!(selected(&state), [20_000]);
+    }
 }

@@ -36,7 +36,7 @@ use crate::{
 pub struct Args {
     #[arg(value_name = "ID", help = job_help!(), required_unless_present_any = ["label", "pipeline"])]
     jobs: Vec<String>,
-    /// Show all jobs with this label (NAME or NAME=VALUE) among the newest 10,000; with -f, also later ones
+    /// Show all jobs with this label (NAME or NAME=VALUE); with -f, also later ones
     #[arg(long, value_name = "LABEL")]
     label: Option<String>,
     /// All jobs of this pipeline
