@@ -65,6 +65,11 @@ async fn a_team_shares_its_jobs_until_a_member_is_removed() {
         pipelines.as_array().unwrap().iter().map(|it| format!("{} {}", it["created_by_name"], it["team"])).collect();
     assert_eq!(owners, [r#""ana" "web""#; 3]);
 
+    // But `last` means what the caller has started.
+    assert_eq!(bob.json(&["pipeline", "get", "last"]).await["id"], pipelines[0]["id"]);
+    assert_eq!(ana.json(&["pipeline", "get", "last"]).await["id"], pipelines[2]["id"]);
+    assert_ne!(bob.ok(&["-o", "quiet", "job", "get", "last"]).await, own);
+
     let mut following = bob.spawn("follow", &["job", "logs", "-f", &job]);
     wait::until("bob reads the log", SETTLE_TIMEOUT, || async {
         following.stdout_text().contains("ready").then_some(())

@@ -61,6 +61,7 @@ pub(super) fn submit_with(
     mut submission: Submission,
     inline_bundle: Option<StoredBundle>,
 ) -> impl Future<Output = Result<QueueJobResponse, Status>> + Send {
+    submission.started_by = call.sender;
     submission.drop_hints_above(handle.inspect(hodei_state::State::feature_level));
     let SubmitJob { job: id, ref spec, ref idempotency_key, .. } = submission.job;
     let validation = handle.inspect(|state| {

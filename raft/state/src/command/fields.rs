@@ -16,7 +16,7 @@ use crate::{
         dependencies::{Dependencies, RollbackTargets},
         files::{Digest, JobFiles, StoredBundle},
         gpu_fraction::GpuFraction,
-        ids::{JobId, KeyId, Millis, PipelineId, UserId, WallTime},
+        ids::{Caller, JobId, KeyId, Millis, PipelineId, UserId, WallTime},
         interactive::Interactive,
         job::AttemptUsage,
         limit::{Measure, QueueOptions},
@@ -101,6 +101,8 @@ command_fields! {
         /// simultaneous submissions are ordered too. Without [`Self::NEEDS`], the job runs whatever their results.
         22, level 8, pub AFTER_SAME_NAME: ();
         23, level 8, pub SERVICES: Vec<Service>;
+        /// See [`crate::pipeline::JobOptions::STARTED_BY`].
+        24, level 9, pub STARTED_BY: Caller;
     };
     OrderWorker in OrderWorker(command) => command.extensions, OrderWorker {
         /// The services that run beside the worker, which then runs only one job.

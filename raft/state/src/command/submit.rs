@@ -20,10 +20,11 @@ use crate::model::{
     files::JobFiles,
     gang,
     gpu_fraction::{self, GpuFraction},
-    ids::{JobId, PipelineId},
+    ids::{Caller, JobId, PipelineId},
     interactive::Interactive,
     limit::QueueOptions,
     notification::NotifyOn,
+    pipeline::STARTED_BY_LEVEL,
     service::{self, Service},
     spec::JobSpec,
 };
@@ -95,6 +96,7 @@ pub struct Submission {
     pub gpu_fraction: Option<GpuFraction>,
     /// Sorted by name.
     pub services: Vec<Service>,
+    pub started_by: Option<Caller>,
     /// The input strings of an array's tasks, if any. They can be large, so they follow in separate commands.
     pub entries: Vec<String>,
     /// The upstream jobs that were named by their array and task number. Separate commands prepare these tasks first.
@@ -140,6 +142,7 @@ impl Submission {
             gpu_fraction,
             after_same_name,
             services,
+            started_by,
             entries: _,
             upstream_tasks: _,
         } = self;
@@ -168,6 +171,7 @@ impl Submission {
         set_if_some(&mut extensions, SubmitWithOptions::GPU_FRACTION, gpu_fraction);
         set_if_some(&mut extensions, SubmitWithOptions::AFTER_SAME_NAME, after_same_name.then_some(()));
         set_if_some(&mut extensions, SubmitWithOptions::SERVICES, (!services.is_empty()).then_some(services));
+        set_if_some(&mut extensions, SubmitWithOptions::STARTED_BY, started_by);
 
         if pipeline.is_none() && description.is_none() && !hold && extensions == Extensions::default() {
             return Command::SubmitJob(Box::new(job));
@@ -175,12 +179,14 @@ impl Submission {
         Command::SubmitWithOptions(Box::new(SubmitWithOptions { job, pipeline, description, hold, extensions }))
     }
 
-    /// Drops `warm` and `setup_timeout_ms` if a cluster of this feature level cannot store them. They are only hints,
-    /// so the job still runs.
+    /// Drops the fields that a job can run without, if a cluster of this feature level cannot store them.
     pub fn drop_hints_above(&mut self, level: u32) {
         if level < HINTS_LEVEL {
             self.warm = None;
             self.setup_timeout_ms = None;
+        }
+        if level < STARTED_BY_LEVEL {
+            self.started_by = None;
         }
     }
 
@@ -285,6 +291,7 @@ impl Submission {
             gpu_fraction: extensions.get(SubmitWithOptions::GPU_FRACTION)?,
             after_same_name: extensions.get(SubmitWithOptions::AFTER_SAME_NAME)?.is_some(),
             services: extensions.get(SubmitWithOptions::SERVICES)?.unwrap_or_default(),
+            started_by: extensions.get(SubmitWithOptions::STARTED_BY)?,
             entries: Vec::new(),
             upstream_tasks: Vec::new(),
         };

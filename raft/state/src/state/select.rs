@@ -85,18 +85,34 @@ impl State {
         }
     }
 
-    /// The newest job that the caller has submitted, or else the newest one that a schedule has submitted for the
-    /// caller.
+    /// The newest job that the caller has started, also for another owner. If there is none, the newest one that a
+    /// schedule or another user has started for the caller.
     fn find_last(&self, caller: Caller) -> Option<JobId> {
-        let own = || self.own_jobs(caller).map(|job| job.id);
-        own().take(MAX_SEARCHED_FOR_LAST).find(|job| !self.is_scheduled_job(*job)).or_else(|| own().next())
+        let is_submitted_by_owner = |job: &&Job| self.started_by(job.id).is_none() && !self.is_scheduled_job(job.id);
+        let own = self.own_jobs(caller).take(MAX_SEARCHED_FOR_LAST).find(is_submitted_by_owner);
+
+        let mut started = self.indexes.started_by.range((caller, (0, 0))..=(caller, (u64::MAX, u32::MAX)));
+        let for_another_owner = started.next_back().and_then(|(_, position)| self.submitted_at_position(*position));
+
+        let newest = own.into_iter().chain(for_another_owner).max_by_key(|job| position(job));
+        newest.or_else(|| self.own_jobs(caller).next()).map(|job| job.id)
     }
 
-    /// The newest pipeline that the caller has submitted, or else the newest one from the caller's schedules.
+    /// The pipeline that `last` means, by the same rule as for jobs.
     pub fn last_pipeline(&self, caller: Caller) -> Option<&Pipeline> {
-        let is_own = |pipeline: &&Pipeline| pipeline.owner == caller && !pipeline.is_abandoned();
-        let own = || self.pipelines_newest_first(None).filter(is_own);
-        own().find(|pipeline| !self.is_scheduled_pipeline(pipeline.id)).or_else(|| own().next())
+        // The jobs of a file are submitted together, so any of them tells who has started the pipeline.
+        let starter = |pipeline: &Pipeline| {
+            let job = pipeline.progress().and_then(|_| self.pipeline_jobs(pipeline.id, None).next());
+            job.and_then(|job| self.started_by(job.id)).unwrap_or(pipeline.owner)
+        };
+
+        let all = || self.pipelines_newest_first(None).filter(|pipeline| !pipeline.is_abandoned());
+        let started = all().find(|pipeline| starter(pipeline) == caller && !self.is_scheduled_pipeline(pipeline.id));
+        started.or_else(|| all().find(|pipeline| pipeline.owner == caller))
+    }
+
+    fn started_by(&self, job: JobId) -> Option<Caller> {
+        self.job_options(job)?.started_by()
     }
 
     fn find_task(&self, selector: &str, caller: Caller) -> Result<JobId, SelectError> {

@@ -241,6 +241,30 @@ fn last_passes_over_the_runs_of_schedules() {
 }
 
 #[test]
+fn last_is_the_job_that_the_caller_has_started_whoever_owns_it() {
+    let last = |world: &World| [ANA, BOB, ADMIN].map(|user| world.state.find_job("last", user).ok().map(|job| job.0));
+    let mut world = lab();
+    world.apply(ANA, of_team("web", job(1, "build")));
+    world.apply(ANA, job(2, "private"));
+    world.apply(BOB, job(3, "train"));
+    world.apply(ANA, cancel(1));
+    world.apply(ANA, cancel(2));
+
+    world.apply(BOB, Command::RetryJob { job: JobId(4), of: JobId(1) });
+    world.apply(ADMIN, Command::RetryJob { job: JobId(5), of: JobId(2) });
+    assert_eq!(last(&world), [Some(2), Some(4), Some(5)]);
+
+    let extensions = Extensions::default().with(SubmitWithOptions::STARTED_BY, &BOB);
+    world.apply(ANA, submit(SubmitWithOptions { extensions, ..submission(6, plain()) }));
+    assert_eq!(last(&world), [Some(2), Some(6), Some(5)]);
+
+    world.apply(BOB, job(7, "train"));
+    world.apply(ANA, cancel(4));
+    world.apply(ANA, Command::RetryJob { job: JobId(8), of: JobId(4) });
+    assert_eq!(last(&world), [Some(8), Some(7), Some(5)]);
+}
+
+#[test]
 fn the_live_jobs_of_a_name_are_ones_own() {
     let mut world = lab();
     for id in 1..=3 {

@@ -4,18 +4,19 @@
 use hodei_state::{
     command::{
         AccessCommand, Command, CreateToken, Envelope, NodeHello, OrderWorker, PutSchedule, PutSecret, PutTemplate,
+        SubmitWithOptions,
     },
     extensions::Extensions,
-    ids::{Caller, JobId, RequestId, Role, SecretId, TokenId, WorkerId},
+    ids::{Caller, JobId, RequestId, Role, SecretId, TokenId, UserId, WorkerId},
     schedule::{MissedRuns, Overlap, Timing},
     service::AnonymousPulls,
     spec::Body,
 };
 
-use super::{ADMIN, History, level_8::services};
+use super::{ADMIN, History, level_3::submit, level_8::services};
 
 /// The rolling hash after the whole history.
-pub const HASH: &str = "03e72ac8b17cafbb6ad0842edb3f81e7";
+pub const HASH: &str = "17ab8805c104240a32b822448db13fff";
 
 pub fn history() -> Vec<(u64, Envelope)> {
     let mut history = History { entries: Vec::new() };
@@ -50,6 +51,9 @@ pub fn history() -> Vec<(u64, Envelope)> {
         extensions: Extensions::default(),
     };
     history.push(ADMIN, invite.into());
+
+    let started_by = Extensions::default().with(SubmitWithOptions::STARTED_BY, &Caller::User(UserId(0x901)));
+    submit(&mut history, 0x904, None, started_by);
     history.entries
 }
 

@@ -27,6 +27,8 @@ use crate::{audit, describe, error};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Call {
     pub caller: Caller,
+    /// The user who has sent the request, if it acts [on behalf of](Call::on_behalf_of) `caller`.
+    pub sender: Option<Caller>,
     /// The time by which the request must be answered.
     pub deadline: Instant,
     /// The scope of the request's API key, if it is narrower than the caller's role.
@@ -47,6 +49,7 @@ impl Call {
     pub fn new(caller: Caller, by: Instant) -> Self {
         Self {
             caller,
+            sender: None,
             deadline: by,
             key_scope: None,
             deduplication: Deduplication::OwnRetries,
@@ -114,7 +117,10 @@ impl Call {
     /// Acts as `owner`, to rerun that user's pipeline or schedule.
     #[must_use]
     pub fn on_behalf_of(self, owner: Caller) -> Self {
-        if owner == self.caller { self } else { Self { caller: owner, key_scope: None, id_to_claim: None, ..self } }
+        if owner == self.caller {
+            return self;
+        }
+        Self { caller: owner, sender: Some(self.caller), key_scope: None, id_to_claim: None, ..self }
     }
 
     /// Checks that the caller may change an object.

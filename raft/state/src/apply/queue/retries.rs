@@ -12,7 +12,7 @@ use crate::{
         limit::QueueOptions,
         mark::{APPROVAL_LEVEL, MARK_LEVEL},
         outcome::{Outcome, Refusal},
-        pipeline::JobOptions,
+        pipeline::{JobOptions, STARTED_BY_LEVEL},
         schedule::TRACKING_LEVEL,
         spec::JobSpec,
     },
@@ -83,6 +83,8 @@ impl State {
         retry.hold = self.is_retry_held(old);
         let owner = self.owner_of_retry(context, original);
         check(owner == context.caller || !self.is_revoked(owner), "job", "a job whose owner is not revoked")?;
+        retry.started_by =
+            (owner != context.caller && self.feature_level() >= STARTED_BY_LEVEL).then_some(context.caller);
         let job = Job { owner, retry_of: Some(Box::new(original)), ..self.pending_job(context, id, old.digest) };
 
         check(
@@ -124,6 +126,7 @@ impl State {
                 let array = retry.tasks.take().map(|tasks| self.retried_array(id, original, tasks));
                 self.insert_submission(job, retry, array, priority);
             }
+            None if retry.started_by.is_some() => self.insert_submission(job, retry, None, None),
             None => self.insert_job(job, &retry.job.spec, self.default_options(id, owner)),
         }
         // If the original was a scheduled run, the retry's result will replace the one in the schedule's history.

@@ -28,6 +28,9 @@ use crate::{
     },
 };
 
+/// The feature level of [`JobOptions::STARTED_BY`].
+pub const STARTED_BY_LEVEL: u32 = 9;
+
 /// The options that apply to a job besides its spec.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobOptions {
@@ -122,6 +125,8 @@ row_fields!(JobOptions {
     27, level 8, pub(crate) NOTIFIED_OF_SAVES: ();
     /// The job has services. Copied to tasks.
     28, level 8, pub(crate) SERVICES: ServicesSummary => services;
+    /// The user who has started the job for its owner, by a retry or by running a schedule. Not copied to tasks.
+    29, level 9, pub STARTED_BY: Caller => started_by;
 });
 
 impl JobOptions {

@@ -17,7 +17,7 @@ use crate::{
     },
 };
 
-pub use crate::model::jobs::options::{Hold, HoldRelease, JobOptions};
+pub use crate::model::jobs::options::{Hold, HoldRelease, JobOptions, STARTED_BY_LEVEL};
 
 /// Maximum number of jobs in a pipeline.
 pub const MAX_JOBS: u32 = 100_000;

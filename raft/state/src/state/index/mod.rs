@@ -109,6 +109,8 @@ pub struct Indexes {
     pub(crate) names: OrdSet<(u64, LogPosition)>,
     /// Jobs by submitter, then by age.
     pub(crate) owners: OrdMap<Caller, OrdSet<LogPosition>>,
+    /// Jobs by their [`JobOptions::STARTED_BY`], then by age.
+    pub(crate) started_by: OrdSet<(Caller, LogPosition)>,
     /// Idempotency keys of jobs and tombstones, scoped to the caller.
     pub(crate) idempotency_keys: OrdMap<(Caller, Arc<str>), JobId>,
     /// Pending jobs that may be scheduled.
@@ -237,6 +239,7 @@ impl Indexes {
         }
         self.names.extend(name_hashes(job, spec, options).map(|hash| (hash, position)));
         self.owners.entry(job.owner).or_default().insert(position);
+        self.started_by.extend(options.and_then(JobOptions::started_by).map(|user| (user, position)));
         if let Some(key) = &job.idempotency_key {
             self.idempotency_keys.insert((job.owner, key.as_str().into()), job.id);
         }
@@ -275,6 +278,9 @@ impl Indexes {
             if positions.is_empty() {
                 self.owners.remove(&job.owner);
             }
+        }
+        if let Some(user) = options.and_then(JobOptions::started_by) {
+            self.started_by.remove(&(user, position));
         }
         if let Some(pipeline) = options.and_then(|options| options.pipeline) {
             self.by_pipeline.remove(&(pipeline, position));

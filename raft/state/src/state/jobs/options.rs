@@ -49,6 +49,7 @@ impl State {
             gpu_fraction,
             checkpoint,
             services,
+            started_by,
             // `apply` stores these in other rows, or needs them only to accept the job.
             job: _,
             tasks: _,
@@ -84,6 +85,7 @@ impl State {
             .with(JobOptions::INTERACTIVE, interactive.as_ref())
             .with(JobOptions::WARM, warm)
             .with(JobOptions::NOTIFY, notify)
+            .with(JobOptions::STARTED_BY, started_by)
             .with(JobOptions::SETUP_TIMEOUT, setup_timeout_ms)
             .with(JobOptions::MACHINES, machines)
             .with(JobOptions::CAPTURED, has_captured_env.then_some(&()))
@@ -144,6 +146,7 @@ impl State {
             services: self.services(id).to_vec(),
             // These apply only to the original submission.
             hold: false,
+            started_by: None,
             after_same_name: false,
             condition: None,
             undoes: None,
