@@ -34,7 +34,8 @@ use std::{
 use nix::{
     errno::Errno,
     libc,
-    unistd::{Gid, geteuid, getgroups, setfsgid, setfsuid},
+    sys::{prctl, signal::kill},
+    unistd::{Gid, geteuid, getgroups, getpid, getppid, setfsgid, setfsuid},
 };
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, fchmod, llistxattr, mkdirat, openat, renameat, unlinkat};
 use serde::{Deserialize, Serialize};
@@ -251,6 +252,8 @@ impl PristineDir {
 /// the thread.
 pub fn as_user<T>(user: Option<&User>, action: impl FnOnce() -> T) -> io::Result<T> {
     let Some(user) = user else { return Ok(action()) };
+    let parent = getppid();
+    let death_signal = prctl::get_pdeathsig().unwrap_or_default();
     let groups: Vec<_> = getgroups()?.into_iter().map(Gid::as_raw).collect();
     set_thread_groups(&user.groups)?;
     let own_gid = setfsgid(user.gid.into());
@@ -263,6 +266,14 @@ pub fn as_user<T>(user: Option<&User>, action: impl FnOnce() -> T) -> io::Result
 
     setfsuid(own_uid);
     setfsgid(own_gid);
+
+    // A change of ids clears the parent-death signal, with which `hodei-node dev` stops its agent.
+    if let Some(signal) = death_signal {
+        prctl::set_pdeathsig(signal)?;
+        if getppid() != parent {
+            kill(getpid(), signal)?;
+        }
+    }
 
     // In a user namespace, the agent's own groups may be unmapped and cannot be restored. Root does not need them.
     set_thread_groups(&groups).or_else(|_| set_thread_groups(&[]))?;

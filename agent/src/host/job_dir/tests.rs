@@ -10,6 +10,7 @@ use std::{
 use nix::{
     mount::{MsFlags, mount, umount},
     sched::{CloneFlags, unshare},
+    sys::signal::Signal,
 };
 use tempfile::TempDir;
 
@@ -124,6 +125,14 @@ fn a_thread_has_the_permissions_of_a_user_and_then_its_own() {
     assert!(!as_user(Some(&NOBODY), sees).unwrap());
     assert!(as_user(Some(&User { groups: vec![4_242], ..NOBODY }), sees).unwrap());
     assert!(foreign.exists() && getgroups().unwrap() == groups);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_thread_keeps_its_parent_death_signal() {
+    prctl::set_pdeathsig(Signal::SIGWINCH).unwrap();
+    as_user(Some(&NOBODY), || ()).unwrap();
+    assert_eq!(prctl::get_pdeathsig(), Ok(Some(Signal::SIGWINCH)));
 }
 
 #[test]
