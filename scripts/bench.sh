@@ -62,7 +62,7 @@ if measures all images; then
   need_library busybox-static
 fi
 
-if measures all noop array print && ! has --beside && ! command -v hq > /dev/null; then
+if measures all noop array print && ! has --beside && ! has --plain-user && ! command -v hq > /dev/null; then
   readonly python=$target/hyperqueue
   if [[ ! -e $python/installed ]]; then
     need python3 python3

@@ -279,6 +279,14 @@ impl Cluster {
         self.cli().at([self.nodes[node].address.to_string()])
     }
 
+    /// Enrolls a plain user, and returns that user's command line.
+    pub async fn enroll_user(&self, name: &str) -> Cli {
+        let token = self.cli().ok(&["-o", "quiet", "token", "create", "--role", "user", "--name", name]).await;
+        let user = self.cli().with_identity(self.dir().join(name));
+        user.ok(&["enroll", &self.nodes[0].address.to_string(), "--token", &token]).await;
+        user
+    }
+
     /// A persistent client of one node.
     ///
     /// # Panics

@@ -6,8 +6,6 @@ use cluster_tests::{Cluster, wait};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::security::rights::enrol;
-
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The file `NAME.fails` makes the delivery for the job NAME fail, and `NAME.hangs` makes it wait and then fail.
@@ -71,7 +69,7 @@ fn words(line: &str) -> Vec<&str> {
 #[ignore = "needs root"]
 async fn the_owner_gets_one_message_for_each_kind_of_work() {
     let (mailbox, cluster) = Mailbox::with_cluster(1).await;
-    let ana = enrol(&cluster, "ana").await;
+    let ana = cluster.enroll_user("ana").await;
     let set_email = words("user set ana --email ana@example.org");
     ana.run(&set_email).await.expect(77);
     cluster.cli().ok(&set_email).await;

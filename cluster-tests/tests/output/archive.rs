@@ -8,7 +8,7 @@ use std::{
 use cluster_tests::{Cluster, Node, cli::Cli, cluster::SETTLE_TIMEOUT, wait};
 use serde_json::Value;
 
-use crate::security::rights::{assert_refused, enrol};
+use crate::security::rights::assert_refused;
 
 /// What `zstd -dc | jq` reads from all finished records below a directory.
 pub fn lines(path: &Path) -> Vec<Value> {
@@ -73,7 +73,7 @@ async fn logs_and_files_outlive_their_jobs_and_all_disks() {
     cluster.wait_healthy(1).await;
 
     // Private rights hold in the archive, too. The reader is a plain user who has taken over the jobs.
-    let (admin, cli) = (cluster.cli(), enrol(&cluster, "ana").await);
+    let (admin, cli) = (cluster.cli(), cluster.enroll_user("ana").await);
     for id in [&known, &job, &array] {
         assert_refused(&cli, &["job", "logs", id], "is private to").await;
         assert_refused(&cli, &["job", "download", id, "--to", "out"], "is private to").await;

@@ -7,7 +7,7 @@ use hodei_state::access::CONFINEMENT_LEVEL;
 use serde_json::Value;
 use uuid::Uuid;
 
-use super::rights::{assert_refused, enrol};
+use super::rights::assert_refused;
 use crate::operations::upgrade::set_level;
 
 /// Keeps later agents from isolating jobs, even as root: another user could replace their files.
@@ -105,7 +105,7 @@ async fn a_shared_cluster_becomes_private_by_itself_only_if_no_user_loses_anythi
     assert!(upgrade().await["due_in_ms"].is_u64(), "administrators lose no worker");
 
     // Until finalization, users work as before.
-    let ana = enrol(&cluster, "ana").await;
+    let ana = cluster.enroll_user("ana").await;
     assert_eq!(ana.ok(&["job", "run", "--constraint", "label.kind=old", "--", "id", "-un"]).await, "root");
     let worker = cluster.agents[unisolating].worker.clone();
     assert_eq!(upgrade().await["due_in_ms"], Value::Null);

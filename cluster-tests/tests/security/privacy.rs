@@ -14,10 +14,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::security::{
-    confinement::prevent_isolation,
-    rights::{assert_refused, enrol},
-};
+use crate::security::{confinement::prevent_isolation, rights::assert_refused};
 
 fn client(cluster: &Cluster, user: &str) -> Client {
     Client::new(cluster.nodes[0].address, &cluster.dir().join(user)).unwrap()
@@ -41,7 +38,7 @@ async fn first_bundle(client: &Client, job: &str, inputs: bool) -> hodei_proto::
 async fn a_team_shares_its_jobs_until_a_member_is_removed() {
     let mut cluster = Cluster::one().await;
     cluster.agent(&[0], &[]).await;
-    let (admin, ana, bob) = (cluster.cli(), enrol(&cluster, "ana").await, enrol(&cluster, "bob").await);
+    let (admin, ana, bob) = (cluster.cli(), cluster.enroll_user("ana").await, cluster.enroll_user("bob").await);
     admin.ok(&["team", "put", "web", "--member", "ana", "--member", "bob"]).await;
     let submit = ["-o", "quiet", "job", "submit", "--name", "serve"];
     let job = ana.ok(&[&submit[..], &["--team", "web", "--", "sh", "-c", "echo ready; sleep 600"]].concat()).await;
@@ -86,7 +83,7 @@ async fn a_team_shares_its_jobs_until_a_member_is_removed() {
 async fn a_removed_member_gets_no_further_input_into_a_job_of_the_team() {
     let mut cluster = Cluster::one().await;
     cluster.agent(&[0], &[]).await;
-    let (admin, bob) = (cluster.cli(), enrol(&cluster, "bob").await);
+    let (admin, bob) = (cluster.cli(), cluster.enroll_user("bob").await);
     admin.ok(&["team", "put", "web", "--member", "bob"]).await;
     let job = bob.ok(&["-o", "quiet", "job", "submit", "--team", "web", "--", "sleep", "600"]).await;
     cluster.wait_state(&job, "Running").await;
@@ -97,7 +94,7 @@ async fn a_removed_member_gets_no_further_input_into_a_job_of_the_team() {
         timeout(SETTLE_TIMEOUT, lines.next_line()).await.unwrap().unwrap()
     };
     assert_eq!(echo().await.as_deref(), Some("line"));
-    enrol(&cluster, "ana").await;
+    cluster.enroll_user("ana").await;
     admin.ok(&["team", "put", "web", "--member", "ana"]).await;
     assert_eq!(echo().await, None);
 }
@@ -105,7 +102,7 @@ async fn a_removed_member_gets_no_further_input_into_a_job_of_the_team() {
 #[tokio::test]
 async fn a_digest_grants_nothing_but_the_same_bytes_do() {
     let cluster = Cluster::one().await;
-    let (ana, bob) = (enrol(&cluster, "ana").await, enrol(&cluster, "bob").await);
+    let (ana, bob) = (cluster.enroll_user("ana").await, cluster.enroll_user("bob").await);
     // Small bundles take another way than large ones.
     for size in [100, 200_000] {
         fs::write(cluster.dir().join("data"), (0..size).map(|_| rand::random()).collect::<Vec<u8>>()).unwrap();
@@ -134,7 +131,7 @@ async fn a_digest_grants_nothing_but_the_same_bytes_do() {
 #[tokio::test]
 async fn a_second_laptop_is_the_same_user_until_its_key_is_replaced() {
     let cluster = Cluster::one().await;
-    let (admin, first) = (cluster.cli(), enrol(&cluster, "ana").await);
+    let (admin, first) = (cluster.cli(), cluster.enroll_user("ana").await);
     let job = first.ok(&["-o", "quiet", "job", "submit", "--", "true"]).await;
     let laptop = async |name: &str, flags: &[&str]| {
         let token = admin.ok(&[&["-o", "quiet", "token", "create", "--for", "ana"], flags].concat()).await;
@@ -159,7 +156,7 @@ async fn a_captured_environment_reaches_the_job_and_no_other_user() {
     let mut cluster = Cluster::one().await;
     cluster.agent(&[0], &["--cpus", "1"]).await;
     let admin = cluster.cli();
-    let ana = enrol(&cluster, "ana").await.env(&[("API_TOKEN".into(), "token-of-ana".into())]);
+    let ana = cluster.enroll_user("ana").await.env(&[("API_TOKEN".into(), "token-of-ana".into())]);
     ana.ok(&["sbatch", "--export=ALL,RATE=given", "-J", "fit", "--array=1-2%1", "-o/dev/null", "--wrap", "sleep 600"])
         .await;
     let array = ana.ok(&["-o", "quiet", "job", "list"]).await;
@@ -188,7 +185,7 @@ async fn a_dry_run_gets_the_answer_of_the_leader_through_every_node() {
     let mut cluster = Cluster::start(3).await;
     prevent_isolation(&cluster);
     cluster.agent(&[0], &[]).await;
-    enrol(&cluster, "ana").await;
+    cluster.enroll_user("ana").await;
 
     for node in 0..3 {
         let ana = cluster.cli_at(node).with_identity(cluster.dir().join("ana"));

@@ -9,13 +9,6 @@ const WITH_SECRET: &str = "name = 'read'\n[jobs.read]\nrun = 'true'\nsecrets = [
 /// Is not due during the test.
 const CRON: &str = "--cron=0 0 29 2 *";
 
-pub async fn enrol(cluster: &Cluster, name: &str) -> Cli {
-    let token = cluster.cli().ok(&["-o", "quiet", "token", "create", "--role", "user", "--name", name]).await;
-    let user = cluster.cli().with_identity(cluster.dir().join(name));
-    user.ok(&["enroll", &cluster.nodes[0].address.to_string(), "--token", &token]).await;
-    user
-}
-
 pub async fn assert_refused(user: &Cli, args: &[&str], why: &str) {
     let output = user.run(args).await.expect(NOT_ALLOWED);
     assert!(output.stderr.contains(why), "{args:?}: {}", output.stderr);
@@ -26,7 +19,7 @@ pub async fn assert_refused(user: &Cli, args: &[&str], why: &str) {
 async fn a_user_gets_neither_the_secret_nor_the_work_of_another() {
     let mut cluster = Cluster::one().await;
     cluster.agent(&[0], &[]).await;
-    let (admin, ana, bob) = (cluster.cli(), enrol(&cluster, "ana").await, enrol(&cluster, "bob").await);
+    let (admin, ana, bob) = (cluster.cli(), cluster.enroll_user("ana").await, cluster.enroll_user("bob").await);
     admin.ok(&["cluster", "set", "--rights", "owners"]).await;
     admin.ok(&["team", "put", "web", "--member", "ana", "--member", "bob"]).await;
     admin.run_with_input(&["secret", "put", "db", "--for", "Ana"], Some("hunter2")).await.expect(0);
@@ -97,7 +90,7 @@ async fn the_rollback_of_a_revoked_user_is_held_and_is_a_finding() {
     let mut cluster = Cluster::one().await;
     cluster.agent(&[0], &[]).await;
     let admin = cluster.cli();
-    let ana = enrol(&cluster, "ana").await;
+    let ana = cluster.enroll_user("ana").await;
     admin.ok(&["cluster", "set", "--rights", "owners"]).await;
     let file = "name = 'release'\njobs.deploy.run = 'until test -e gate; do sleep 0.1; done; false'\n\
                 jobs.back = {depends_on = 'deploy', if = 'failure', undoes = 'deploy', run = 'true'}";
@@ -120,8 +113,8 @@ async fn the_rollback_of_a_revoked_user_is_held_and_is_a_finding() {
 async fn a_download_on_a_terminal_asks_before_a_name_means_another_users_job() {
     let mut cluster = Cluster::one().await;
     cluster.agent(&[0], &[]).await;
-    let ana = enrol(&cluster, "ana").await;
-    let bob = enrol(&cluster, "bob").await;
+    let ana = cluster.enroll_user("ana").await;
+    let bob = cluster.enroll_user("bob").await;
     cluster.cli().ok(&["cluster", "set", "--rights", "owners"]).await;
     ana.ok(&["job", "run", "--name", "train", "--output-file", "model", "--", "touch", "model"]).await;
 

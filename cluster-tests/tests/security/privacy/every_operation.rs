@@ -18,7 +18,7 @@ use tonic::{
 };
 
 use super::{client, first_bundle, selector};
-use crate::{jobs::http::Ui, security::rights::enrol};
+use crate::jobs::http::Ui;
 
 const MARKER: &str = "m4rk3r";
 const PIPELINE: &str = "name = 'work'\ndescription = 'm4rk3r'\n[params.word]\ndefault = 'm4rk3r'\n\
@@ -340,7 +340,7 @@ async fn fault(name: &str, operation: &Operation, bob: Seen, ana: impl Future<Ou
 async fn no_operation_shows_the_content_of_another_user() {
     let mut cluster = Cluster::one().await;
     cluster.agent(&[0], &[]).await;
-    let (ana, bob) = (enrol(&cluster, "ana").await, enrol(&cluster, "bob").await);
+    let (ana, bob) = (cluster.enroll_user("ana").await, cluster.enroll_user("bob").await);
     let objects = Objects::create(&cluster, &ana).await;
 
     let mut faults = Vec::new();

@@ -43,7 +43,7 @@ pub async fn run(plan: &noop::Plan) -> String {
     let [mut hodei_ms, mut hodei_rates, mut nomad_ms, mut nomad_rates] = [const { Vec::new() }; 4];
     for _ in 0..plan.rounds {
         hodei_ms.extend(single_jobs_in_hodei().await);
-        hodei_rates.push(noop::through_hodei(plan, None).await.per_second);
+        hodei_rates.push(noop::through_hodei(plan, None, noop::Submitter::Administrator).await.per_second);
         let nomad = Nomad::start().await;
         for sample in 0..SAMPLES {
             nomad_ms.push(nomad.run(&format!("single-{sample}"), 1).await.as_secs_f64() * 1000.0);

@@ -4,7 +4,7 @@
 //!
 //! - [`spawn_rate`]: two threads start `/bin/true` and wait for it, again and again.
 //! - The same number of jobs `/bin/true` through Hodei, submitted from a file with one job a line.
-//! - The same with another build of Hodei, if one is named.
+//! - The same with another build of Hodei, if one is named, and for a plain user, whose jobs are isolated.
 //! - As many single tasks of one HyperQueue job, through a worker with two cores, if HyperQueue is installed. With its
 //!   command, they also come from a file.
 //!
@@ -52,6 +52,14 @@ pub struct Plan {
     pub is_array: bool,
     /// The directory with the binaries of another build. It is measured in place of HyperQueue.
     pub beside: Option<PathBuf>,
+    /// Whether a plain user's jobs are measured, in place of HyperQueue.
+    pub with_plain_user: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Submitter {
+    Administrator,
+    PlainUser,
 }
 
 /// One round of one system.
@@ -75,6 +83,8 @@ pub struct Figures {
     pub hodei: Vec<Round>,
     /// The other build; empty if there is none.
     pub beside: Vec<Round>,
+    /// A plain user's jobs; empty if they are not measured.
+    pub plain_user: Vec<Round>,
     /// HyperQueue; `None` if it is not installed.
     pub hyperqueue: Option<Vec<Round>>,
 }
@@ -84,7 +94,7 @@ pub struct Figures {
 /// # Panics
 /// If a job does not succeed, or a system does not work.
 pub async fn run(plan: &Plan) -> Figures {
-    let hyperqueue = if plan.beside.is_some() { None } else { HyperQueue::find() };
+    let hyperqueue = if plan.beside.is_some() || plan.with_plain_user { None } else { HyperQueue::find() };
     let mut figures = Figures { hyperqueue: hyperqueue.is_some().then(Vec::new), ..Figures::default() };
     for round in 0..plan.rounds {
         let note = |system: &str, figures: Round| {
@@ -97,14 +107,21 @@ pub async fn run(plan: &Plan) -> Figures {
             figures
         };
         figures.spawn.push(note("spawn", spawn_rate(plan.jobs)));
-        let mut builds = vec![("hodei", None, &mut figures.hodei)];
-        builds.extend(plan.beside.as_deref().map(|binaries| ("other", Some(binaries), &mut figures.beside)));
+
+        let mut builds = vec![("hodei", None, Submitter::Administrator, &mut figures.hodei)];
+        if let Some(binaries) = plan.beside.as_deref() {
+            builds.push(("other", Some(binaries), Submitter::Administrator, &mut figures.beside));
+        }
+        if plan.with_plain_user {
+            builds.push(("plain user", None, Submitter::PlainUser, &mut figures.plain_user));
+        }
+
         // The first build finds the machine in another state than the second.
         if round % 2 == 1 {
             builds.reverse();
         }
-        for (name, binaries, rounds) in builds {
-            rounds.push(note(name, through_hodei(plan, binaries).await));
+        for (name, binaries, submitter, rounds) in builds {
+            rounds.push(note(name, through_hodei(plan, binaries, submitter).await));
         }
         if let (Some(hyperqueue), Some(rounds)) = (hyperqueue, &mut figures.hyperqueue) {
             rounds.push(note("hyperqueue", hyperqueue.run(plan).await));
@@ -134,10 +151,19 @@ pub fn spawn_rate(jobs: u32) -> Round {
     Round { cpu_us: per_job([0.0, own, children], jobs), ..Round::of(jobs, took) }
 }
 
-pub(super) async fn through_hodei(&Plan { jobs, is_array, ref program, .. }: &Plan, binaries: Option<&Path>) -> Round {
+pub(super) async fn through_hodei(
+    &Plan { jobs, is_array, ref program, .. }: &Plan,
+    binaries: Option<&Path>,
+    submitter: Submitter,
+) -> Round {
     let mut cluster = Cluster::start_of(NODES, binaries).await;
-    let cli = binaries.map_or_else(|| cluster.cli(), |binaries| cluster.cli().of(binaries));
     let agent = cluster.agent(&[0, 1, 2], &["--capacity", &SLOTS.to_string()]).await;
+    let cli = match (submitter, binaries) {
+        (Submitter::PlainUser, _) => cluster.enroll_user("ana").await,
+        (Submitter::Administrator, Some(binaries)) => cluster.cli().of(binaries),
+        (Submitter::Administrator, None) => cluster.cli(),
+    };
+
     let servers = Meter::new(cluster.nodes.iter_mut().map(|node| node.process().pid()).collect());
     let agent = cluster.agents[agent].process().pid().to_string();
     let cpu = || [servers.read().servers, cpu::own(&agent), cpu::of_descendants(&agent)];

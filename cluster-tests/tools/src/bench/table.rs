@@ -83,6 +83,7 @@ pub fn noop(figures: &noop::Figures) -> String {
     };
     let mut rows = vec![row("spawn and wait", &figures.spawn), row("hodei", &figures.hodei)];
     rows.extend((!figures.beside.is_empty()).then(|| row("other build", &figures.beside)));
+    rows.extend((!figures.plain_user.is_empty()).then(|| row("plain user", &figures.plain_user)));
     rows.extend(figures.hyperqueue.iter().map(|rounds| row("hyperqueue", rounds)));
     render(&["", "jobs/s", "ms of a slot", "overhead ms", "submitted/s", "logs s", "CPU us"], &rows)
 }

@@ -110,6 +110,9 @@ struct Options {
     /// A directory with another build of hodei-node and hodei-agent, which `submit`, `noop` and `array` measure in turns
     #[arg(long, value_name = "DIR", value_parser = |dir: &str| std::fs::canonicalize(dir))]
     beside: Option<PathBuf>,
+    /// Lets `noop`, `array` and `print` also measure the isolated jobs of a plain user. Needs root
+    #[arg(long)]
+    plain_user: bool,
 }
 
 fn main() -> std::io::Result<()> {
@@ -200,6 +203,7 @@ async fn noops(options: &Options, program: &str, is_array: bool) {
         program: program.to_owned(),
         is_array,
         beside: options.beside.clone(),
+        with_plain_user: options.plain_user,
     };
     let figures = noop::run(&plan).await;
     let what = if is_array { "tasks in one array" } else { "jobs from a file" };
@@ -211,7 +215,7 @@ async fn noops(options: &Options, program: &str, is_array: bool) {
          assignment. CPU: processor time per job, of the nodes + the agent + its children, the job itself among them.",
         plan.rounds
     );
-    if figures.hyperqueue.is_none() && plan.beside.is_none() {
+    if figures.hyperqueue.is_none() && plan.beside.is_none() && !plan.with_plain_user {
         println!("HyperQueue was not measured: there is neither `hq` on the PATH nor the Python package `hyperqueue`.");
     }
 }
@@ -230,8 +234,9 @@ async fn checkpoints(options: &Options) {
 
 async fn beside_nomad(options: &Options) {
     let (jobs, rounds) = (options.jobs, options.rounds);
-    let table =
-        nomad::run(&noop::Plan { jobs, rounds, program: noop::PROGRAM.to_owned(), is_array: true, beside: None }).await;
+    let program = noop::PROGRAM.to_owned();
+    let plan = noop::Plan { jobs, rounds, program, is_array: true, beside: None, with_plain_user: false };
+    let table = nomad::run(&plan).await;
     println!("\n## Beside Nomad, three servers and one worker\n\n{table}");
     println!(
         "Medians of {rounds} rounds, in turns. Hodei: {jobs} tasks, {} at once. Nomad: {} tasks, {} at once.",
