@@ -196,7 +196,7 @@ test_pushes() {
   expect "the run before it" "pending hangs: running" "$(status_of "$first")"
 
   mv "$repo"/.hodei.{yaml,yml}
-  sed -i 's|run: .*|run: "#!/bin/bash\\nfalse\\ntrue"|' "$repo/.hodei.yml"
+  sed -i 's|run: .*|run: "true"\n    matrix: {size: [1]}\n    if: ${matrix.size} != 2|' "$repo/.hodei.yml"
   push main
   gitea_api "/repos/team/$repo" --request PATCH --json '{"default_branch": "main"}' > /dev/null
   in_repo push --quiet origin :hangs
