@@ -27,6 +27,10 @@ def test_the_checkpoint_of_a_running_job_is_downloaded(cluster: hodei.Cluster) -
 
     assert job.files(checkpoint=True) == ["ckpt/steps"]
     assert job.download("out", checkpoint=True) == [Path("out/ckpt/steps")]
+
+    Path("out/ckpt/steps-wal").touch()
+    with pytest.raises(FileExistsError, match="steps-wal is not part of this checkpoint"):
+        job.download("out", checkpoint=True)
     assert (Path("out/ckpt/steps").read_text(), job.status) == ("step\n", "RUNNING")
     job.cancel()
 

@@ -4,6 +4,7 @@ import io
 import os
 import shutil
 import tarfile
+from collections.abc import Collection
 from datetime import datetime
 from http import HTTPStatus
 from pathlib import Path
@@ -68,6 +69,15 @@ def download(connection: Connection, path: str, params: Json, to: Path) -> list[
     if listing.get("unsuccessful"):
         log.warning("hodei: these are the files of work that did not succeed")
     return files
+
+
+def check_checkpoint(listed: Collection[str], directories: Collection[Path], to: Path) -> None:
+    """Raises an error if `directories` below `to` have a file that a checkpoint lacks. A database would take an old journal for its own."""
+    expected = {to / path for path in listed}
+    for directory in directories:
+        for path in (to / directory).rglob("*"):
+            if not path.is_dir() and path not in expected:
+                raise FileExistsError(f"{path} is not part of this checkpoint; nothing was written: choose another directory")
 
 
 def _check_conflicts(connection: Connection, path: str, params: Json, to: Path) -> Json:

@@ -215,7 +215,20 @@ class Job(_Work):
         self, to: StrPath = ".", pattern: str | None = None, *, attempt: int | None = None, checkpoint: Checkpoint = False
     ) -> list[Path]:
         """Downloads the files that `files` lists into `to`, and returns their paths. Raises `NotFound` if any are missing."""
-        return self._download_files(self._select_files(pattern, attempt=attempt, checkpoint=checkpoint), to)
+        query = self._select_files(pattern, attempt=attempt, checkpoint=checkpoint)
+        if checkpoint and pattern is None:
+            self._check_checkpoint_target(query, Path(to).expanduser())
+        return self._download_files(query, to)
+
+    def _check_checkpoint_target(self, query: Json, to: Path) -> None:
+        """Raises an error if the download would mix a checkpoint with other files."""
+        listed = self._list_files(query)
+        spec = self.info["spec"]
+        names = [spec["checkpoint"]] if isinstance(spec["checkpoint"], str) else spec["checkpoint"]
+
+        # Each task of an array has a folder.
+        folders = {path.partition("/")[0] for path in listed} if spec.get("array") else {""}
+        _downloads.check_checkpoint(listed, [Path(folder, name) for folder in folders for name in names], to)
 
     def retry(self: Self, *, timeout: float | timedelta | str | None = None, resume: Resume = "newest") -> Self:
         """Reruns the job as a new job. For an array, only the unsuccessful tasks run again.

@@ -70,7 +70,12 @@ impl Fetch {
     pub async fn download_after_exit(&self, client: &Client, owner: &Owner, exit: u8, format: Format) -> CommandResult {
         let Some(to) = self.directory() else { return Ok(exit) };
         let fetched = async {
-            let download = Download { to: to.to_owned(), set: FileSet::Outputs, patterns: Vec::new() };
+            let download = Download {
+                to: to.to_owned(),
+                set: FileSet::Outputs,
+                patterns: Vec::new(),
+                exact_directories: Vec::new(),
+            };
             let downloaded = download.run(client, owner).await?;
             downloaded.check_gone(owner)?;
             owner.check_complete(downloaded.unfinished, &[])?;
@@ -127,6 +132,8 @@ pub struct Download {
     pub set: FileSet,
     /// Each pattern may match a path with or without the directory of its task or job. If empty, all files match.
     pub patterns: Vec<Pattern>,
+    /// The directories, relative to each bundle's folder, that must end up with no other files than the bundle's.
+    pub exact_directories: Vec<String>,
 }
 
 /// What a download has written.
@@ -267,7 +274,28 @@ impl Download {
 
         check_kinds(&entries, &self.to, Path::new(&placed.folder))
             .and_then(|()| check_edits(&index, &entries, &self.to.join(&placed.folder), submission_time(placed)))
+            .and_then(|()| self.check_exact(placed, &index))
             .map_err(|reason| Error::Invalid(format!("{reason}; nothing was written: choose another directory")))
+    }
+
+    /// Fails if a file of an earlier download would stay. A database would take an old journal for its own.
+    fn check_exact(&self, placed: &PlacedBundle, index: &Index) -> Result<(), Error> {
+        let root = self.to.join(&placed.folder);
+        let mut matched = vec![false; self.patterns.len()];
+        let mut is_wanted = self.filter(placed, &mut matched)?;
+
+        let mut unvisited: Vec<PathBuf> = self.exact_directories.iter().map(PathBuf::from).collect();
+        while let Some(directory) = unvisited.pop() {
+            for entry in root.join(&directory).read_dir().into_iter().flatten().flatten() {
+                let path = directory.join(entry.file_name());
+                if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                    unvisited.push(path);
+                } else if index.find(&path).is_none() && is_wanted(&path) {
+                    return Err(Error::Invalid(format!("{} is not part of this checkpoint", entry.path().display())));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Returns a predicate for the paths to unpack from a bundle. It records in `matched` which patterns have matched.
@@ -331,7 +359,8 @@ mod tests {
             let placed = PlacedBundle { folder: "7".into(), pattern: part.into(), ..PlacedBundle::default() };
             let mut downloaded = Downloaded { matched: vec![false; patterns.len()], ..Downloaded::default() };
             let patterns = patterns.iter().map(|text| text.parse().unwrap()).collect();
-            let download = Download { to: to.path().to_owned(), set: FileSet::Outputs, patterns };
+            let download =
+                Download { to: to.path().to_owned(), set: FileSet::Outputs, patterns, exact_directories: Vec::new() };
             download.unpack(&placed, &mut Cursor::new(&bundle), &mut downloaded, &mut |_| {}).unwrap();
             let written: Vec<_> = names.into_iter().filter(|name| to.path().join("7").join(name).exists()).collect();
             (written, downloaded.matched)
@@ -339,6 +368,30 @@ mod tests {
         assert_eq!(download("", &[]), (names.to_vec(), vec![]));
         assert_eq!(download("", &["7/b.*", "*.txt", "8"]), (vec!["a.txt", "b.deb"], vec![true, true, false]));
         assert_eq!(download("*.deb", &["a.*", "*.txt"]), (vec!["a.deb"], vec![true, false]));
+    }
+
+    #[test]
+    fn a_checkpoint_is_not_mixed_with_other_files() {
+        let to = tempfile::tempdir().unwrap();
+        fs::create_dir_all(to.path().join("ckpt/old")).unwrap();
+        fs::write(to.path().join("ckpt/db"), "").unwrap();
+        let mut selection = Selection::default();
+        let mut bundle = Vec::new();
+        selection.add_contents(to.path()).unwrap();
+        pack(&selection, &mut bundle, &mut |_| {}).unwrap();
+
+        let check = |patterns: &[&str]| {
+            let patterns = patterns.iter().map(|text| text.parse().unwrap()).collect();
+            let exact_directories = vec!["ckpt".to_owned()];
+            let download = Download { to: to.path().to_owned(), set: FileSet::Checkpoint, patterns, exact_directories };
+            download.check_bundle(&PlacedBundle::default(), &mut Cursor::new(&bundle))
+        };
+        fs::write(to.path().join("train.py"), "").unwrap();
+        check(&[]).unwrap();
+
+        fs::write(to.path().join("ckpt/old/db-wal"), "").unwrap();
+        assert!(check(&[]).unwrap_err().to_string().contains("ckpt/old/db-wal is not part of this checkpoint"));
+        check(&["ckpt/db"]).unwrap();
     }
 
     #[test]

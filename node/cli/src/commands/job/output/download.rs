@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use hodei_api_types::{json, reason::was_killed_after_grace};
+use hodei_api_types::{convert::checkpoints, json, reason::was_killed_after_grace};
 use hodei_proto::v1::GetPipelineRequest;
 
 use super::files::{Files, first_missing_output};
@@ -13,7 +13,7 @@ use crate::{
         confirm,
         job::status::get::get,
         transfer::{
-            Owner,
+            FileSet, Owner,
             fetch::{Download, Downloaded, check_writable},
             files_text,
         },
@@ -49,7 +49,8 @@ impl Args {
 
         self.files.mention_unconfirmed(&client, &owner).await;
 
-        let download = Download { to: self.to, set, patterns };
+        let exact_directories = checkpoint_directories(&client, &owner, set).await?;
+        let download = Download { to: self.to, set, patterns, exact_directories };
         let downloaded = download.run(&client, &owner).await?;
         let mut availability = downloaded.check_gone(&owner);
         if downloaded.bundles == 0 && downloaded.unfinished == 0 && availability.is_ok() {
@@ -111,6 +112,22 @@ impl Args {
         };
         confirm::download(global, &owner.to_string(), named_owner.as_ref()).await
     }
+}
+
+/// The directories of the checkpoint that is downloaded, if any, relative to the folder of its bundle.
+async fn checkpoint_directories(client: &Client, owner: &Owner, set: FileSet) -> Result<Vec<String>, Failure> {
+    let (Owner::Job(selector), FileSet::Checkpoint | FileSet::UnconfirmedCheckpoint) = (owner, set) else {
+        return Ok(Vec::new());
+    };
+
+    // A task's job may be removed, but its array has the same directories.
+    let whole =
+        selector.strip_suffix(']').and_then(|task| task.rsplit_once('[')).map_or(selector.as_str(), |(array, _)| array);
+    let files = get(client, whole, false).await?.spec.and_then(|spec| spec.files).unwrap_or_default();
+    let directories = checkpoints::directories(&files);
+
+    // The bundle of a single directory has that directory as its folder.
+    Ok(if directories.len() > 1 { directories } else { vec![String::new()] })
 }
 
 /// Checks a download from jobs that did not succeed. Fails if requested files are missing, and otherwise only warns.
