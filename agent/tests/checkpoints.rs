@@ -12,7 +12,7 @@ use hodei_agent::{
 };
 use hodei_proto::{
     requeue::DRAINED,
-    v1::{Bundle, Checkpoint, CheckpointKind, JobSpec, PlacedBundle, RunJob, node_message::Kind},
+    v1::{Bundle, Checkpoint, CheckpointKind, CheckpointOrigin, JobSpec, PlacedBundle, RunJob, node_message::Kind},
 };
 use tonic::Status;
 
@@ -22,7 +22,6 @@ use crate::{
     full_disk::Disk,
 };
 
-const ON_PROBATION: &str = "on probation ";
 const FRESH_START: &str = "hodei: starting without a checkpoint\n";
 const SAVES_ON_SIGTERM: &str = "trap 'echo last >ckpt/a; exit 0' TERM; echo ready; while :; do sleep 0.1 || :; done";
 
@@ -39,14 +38,17 @@ fn job_with_interval(seconds: u64, commands: &str) -> JobSpec {
 }
 
 impl World {
-    /// The content of each recorded checkpoint, oldest first. A prefix shows any doubt.
+    /// The content of each recorded checkpoint, oldest first. A prefix marks what a crash or a failure has left. Like the
+    /// cluster, this ignores a repeat of the same content.
     fn checkpoints(&self, key: AttemptKey) -> Vec<String> {
-        let digests = self.cluster.seen.lock().bundles.checkpoints.get(&key).cloned().unwrap_or_default();
-        let describe = |(digest, kind): &(String, CheckpointKind)| {
+        let mut digests = self.cluster.seen.lock().bundles.checkpoints.get(&key).cloned().unwrap_or_default();
+        digests.dedup_by_key(|(digest, _)| digest.clone());
+
+        let describe = |(digest, kind): &(String, (CheckpointKind, CheckpointOrigin))| {
             let prefix = match kind {
-                CheckpointKind::Closed => "",
-                CheckpointKind::OnProbation => ON_PROBATION,
-                CheckpointKind::Unconfirmed => "unconfirmed ",
+                (CheckpointKind::Unconfirmed, _) => "unconfirmed ",
+                (_, CheckpointOrigin::Failure) => "after a failure ",
+                _ => "",
             };
             format!("{prefix}{}", self.entries(digest).join(", "))
         };
@@ -99,7 +101,7 @@ impl World {
 }
 
 #[tokio::test]
-async fn final_content_counts_after_a_success_and_is_unconfirmed_after_a_failure() {
+async fn final_content_counts_whatever_the_exit_code_and_is_unconfirmed_after_a_crash() {
     let world = World::new();
     for (commands, saved, remark) in [
         ("mkdir ckpt/b; echo 1 >ckpt/b/a; ln -s $PWD/ckpt/b ckpt/last", "b/, b/a: 1, last -> b", ""),
@@ -108,9 +110,10 @@ async fn final_content_counts_after_a_success_and_is_unconfirmed_after_a_failure
         ("mkdir ckpt/empty", "", ""),
         ("rmdir ckpt", "", ""),
         ("sleep 600 & echo 1 >ckpt/a", "a: 1", ""),
-        ("echo 1 >ckpt/a; exec 3>>ckpt/log; sleep 600 &", "on probation a: 1, log: ", ""),
+        ("echo 1 >ckpt/a; exec 3>>ckpt/log; sleep 600 &", "a: 1, log: ", ""),
         ("exec 3>ckpt/a; echo 1 >&3; sleep 600 &", "unconfirmed a: 1", "kept as an unconfirmed checkpoint"),
-        ("echo 1 >ckpt/a; exit 1", "unconfirmed a: 1", "kept as an unconfirmed checkpoint"),
+        ("echo 1 >ckpt/a; exit 1", "after a failure a: 1", ""),
+        ("echo 1 >ckpt/a; exit 139", "unconfirmed a: 1", "kept as an unconfirmed checkpoint"),
         ("echo 1 >ckpt/a; mv ckpt other; ln -s other ckpt", "", "ckpt is no longer a directory"),
         ("truncate -s 11G ckpt/a", "", "the limit is 10.0 GiB"),
     ] {
@@ -145,7 +148,7 @@ async fn a_retry_runs_in_the_directory_of_its_original() {
 async fn an_earlier_cluster_gets_no_unconfirmed_content() {
     let world = World::new();
     let key = AttemptKey { job: uuid::Uuid::now_v7(), attempt: 1, fence: 42 };
-    let run = world.cluster.request(key, job("echo 1 >ckpt/a; exit 1"), Duration::from_secs(60)).await;
+    let run = world.cluster.request(key, job("echo 1 >ckpt/a; exit 139"), Duration::from_secs(60)).await;
     world.cluster.send(Kind::RunJob(RunJob { keeps_unconfirmed: false, ..run })).await;
 
     assert!(world.final_checkpoints(key).await.is_empty());
@@ -161,7 +164,7 @@ async fn periodic_saves_take_only_whole_saves_that_the_job_survives() {
     let pauses = cluster.run(job_with_interval(600, pauses)).await;
     let fails_later = cluster.run(job("echo half >ckpt/a; sleep 7; exit 1")).await;
 
-    assert_eq!(world.final_checkpoints(fails_later).await, ["unconfirmed a: half"]);
+    assert_eq!(world.final_checkpoints(fails_later).await, ["after a failure a: half"]);
     assert_eq!(world.until_saved(pauses, 1).await, ["a: 1, b: 1, c: 1, d: 1"]);
     assert_eq!(world.until_saved(renames, 1).await[0], "a: whole");
 }
@@ -175,7 +178,7 @@ async fn content_that_the_interval_holds_back_is_saved_before_a_stop_and_after_a
     };
     let drained = run(3_600, "sleep 600").await;
     let saves_again = run(3_600, "trap 'echo 3 >ckpt/a; exit 1' TERM; sleep 600 & wait").await;
-    let fails_late = run(3_600, "sleep 22; exit 1").await;
+    let fails_late = run(3_600, "sleep 22; exit 139").await;
     let frequent = run(10, "sleep 600").await;
     for key in [drained, saves_again, fails_late, frequent] {
         world.until_saved(key, 1).await;
@@ -188,8 +191,9 @@ async fn content_that_the_interval_holds_back_is_saved_before_a_stop_and_after_a
     for key in [drained, saves_again, frequent] {
         world.stop(key, DRAINED).await;
     }
-    assert_eq!(world.final_checkpoints(saves_again).await, ["a: 1", "a: 2", "on probation a: 3"]);
-    for key in [drained, fails_late, frequent] {
+    assert_eq!(world.final_checkpoints(saves_again).await, ["a: 1", "a: 2", "a: 3"]);
+    assert_eq!(world.final_checkpoints(fails_late).await, ["a: 1", "after a failure a: 2"]);
+    for key in [drained, frequent] {
         assert_eq!(world.final_checkpoints(key).await, ["a: 1", "a: 2"]);
     }
 }
@@ -301,7 +305,7 @@ async fn the_next_agent_continues_to_save() {
 
     assert_eq!(world.final_checkpoints(uploads).await, ["a: 1"]);
     assert_eq!(world.final_checkpoints(exits).await, ["a: 2"]);
-    assert_eq!(world.final_checkpoints(fails).await, ["unconfirmed a: half"]);
+    assert_eq!(world.final_checkpoints(fails).await, ["after a failure a: half"]);
     assert_eq!(world.end(terminated).await.0, "signaled");
     assert_eq!(world.until_saved(continues, 1).await, ["a: 3"]);
     world.stop(continues, DRAINED).await;

@@ -25,11 +25,9 @@ cargo_test() { RUST_TEST_THREADS=$(($(nproc) + ${extra_threads:-2})) cargo test 
 
 # These take 7 to 40 s each, and have no seeds to leave out. The step `seeds` runs them.
 readonly long_tests=(
-  a_failed_job_that_has_deleted_its_half_result
   a_file_that_stays_open_becomes_a_log
   a_gibibyte_of_closed_files
   a_long_chain_is_read
-  a_stop_keeps_finished_steps
   a_stopping_agent_waits_for_uploads
   an_agent_that_stops_leaves_a_slow_save
   an_explanation_reads_the_timeouts_of_ten_thousand

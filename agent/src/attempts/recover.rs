@@ -43,7 +43,6 @@ use crate::{
     log::{Log, mask::Mask, progress::Progress, remainder, spool},
     process::notes,
     store::{
-        checkpoint::FinalContent,
         data_dir::{DataDir, discard},
         intent::{INTENT, Intent, PROCESS},
         key::AttemptKey,
@@ -529,7 +528,7 @@ fn result_from_report(
     let journal = dir.journal();
     let mut intent = unfinished.intent.clone();
     if let (Some(checkpoint), AttemptOutcome::Ended(end)) = (&mut intent.checkpoint, &final_report.outcome) {
-        checkpoint.final_content = FinalContent::after(end);
+        checkpoint.record_end(Some(end));
         journal.sync(journal.write_intent(&intent)?)?;
     }
 

@@ -1,8 +1,8 @@
 //! The part of an [intent](super::intent) with which the next agent process continues to save a job's checkpoints.
 
-use std::time::Duration;
+use std::{ops::RangeInclusive, time::Duration};
 
-use hodei_proto::v1::JobSpec;
+use hodei_proto::{ROUND_ENDED, v1::JobSpec};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -14,7 +14,10 @@ use crate::{
     },
 };
 
-/// See [`hodei_bundle::OpenedDir::fingerprint`].
+/// The exit codes with which a shell reports that a signal has killed its command.
+const SIGNAL_EXIT_CODES: RangeInclusive<i32> = 129..=159;
+
+/// Differs after any change of the content. See [`hodei_bundle::OpenedDir::fingerprint`].
 pub type Fingerprint = String;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,6 +37,9 @@ pub struct CheckpointDir {
     pub known: Option<Fingerprint>,
     /// Decided when the job ends.
     pub final_content: FinalContent,
+    /// Whether the job has ended with a failure, and not because Hodei has stopped it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_failed: bool,
     /// Whether the cluster takes unconfirmed content. It does from feature level 8.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_unconfirmed: bool,
@@ -47,26 +53,21 @@ pub enum FinalContent {
     Unconfirmed,
     /// Only this content counts. Only agents of release 0.7.0 write this.
     Inspected(Fingerprint),
-    /// It counts, but a launcher may have hidden a killed writer.
-    OnProbation,
-    #[serde(rename = "Any")]
+    #[serde(rename = "Any", alias = "OnProbation")]
     Complete,
 }
 
 impl FinalContent {
-    pub fn after(end: &JobEnd) -> Self {
-        let was_stopped = matches!(end.cause, Cause::Cancelled(_) | Cause::Timeout | Cause::HandedBack);
-        let has_succeeded = end.status().success();
-        if end.out_of_memory {
-            return Self::Unconfirmed;
-        }
-
-        match end.last_save {
-            LastSave::Finished => Self::Complete,
-            LastSave::Unknown | LastSave::NotRequested if has_succeeded => Self::Complete,
-            LastSave::Unknown | LastSave::LogsInterrupted if has_succeeded || was_stopped => Self::OnProbation,
-            _ => Self::Unconfirmed,
-        }
+    /// What a job leaves counts, unless the job has crashed, has run out of memory, or a writer was killed.
+    fn after(end: &JobEnd) -> Self {
+        let has_ended_by_itself = end.cause == Cause::Exited || end.last_save == LastSave::NotRequested;
+        let has_died_of_signal = end.status().code().is_none_or(|code| SIGNAL_EXIT_CODES.contains(&code));
+        let is_doubtful = match end.last_save {
+            LastSave::WriterKilled | LastSave::Crashed => true,
+            LastSave::Finished => false,
+            LastSave::Unknown | LastSave::NotRequested => has_ended_by_itself && has_died_of_signal,
+        };
+        if is_doubtful || end.out_of_memory { Self::Unconfirmed } else { Self::Complete }
     }
 }
 
@@ -82,6 +83,7 @@ impl CheckpointDir {
             may_save: gang_rank(spec).is_none_or(|rank| rank == "0"),
             known: None,
             final_content: FinalContent::Unconfirmed,
+            has_failed: false,
             keeps_unconfirmed,
         })
     }
@@ -90,6 +92,12 @@ impl CheckpointDir {
     pub fn watchdog_settings(spec: &JobSpec) -> Option<CheckpointSettings> {
         let directories = Self::of(spec, None, false)?.paths().into_iter().map(Into::into).collect();
         Some(CheckpointSettings { directories, is_gang: gang_rank(spec).is_some() })
+    }
+
+    /// `end` is `None` if the job's watchdog has died.
+    pub fn record_end(&mut self, end: Option<&JobEnd>) {
+        self.final_content = end.map_or(FinalContent::Unconfirmed, FinalContent::after);
+        self.has_failed = end.is_none_or(is_failure);
     }
 
     pub fn paths(&self) -> Vec<String> {
@@ -105,6 +113,14 @@ impl CheckpointDir {
     pub fn bundle_root(&self) -> &str {
         if self.other_paths.is_empty() && self.path != "." { &self.path } else { "" }
     }
+}
+
+/// Whether a writer may have died in the seconds before this end.
+fn is_failure(end: &JobEnd) -> bool {
+    // Another rank may have failed, and taken this rank's writer with it.
+    let has_round_ended = matches!(&end.cause, Cause::Cancelled(reason) if reason == ROUND_ENDED);
+    let was_stopped = !matches!(end.cause, Cause::Exited | Cause::LeaseLost) && !has_round_ended;
+    end.out_of_memory || !(was_stopped || end.status().success())
 }
 
 fn gang_rank(spec: &JobSpec) -> Option<&String> {
@@ -124,28 +140,31 @@ mod tests {
         );
         assert_round_trip::<CheckpointDir>(
             r#"{"path":"ckpt", "other_paths":["logs"], "interval":{"secs":10, "nanos":0}, "user":null, "may_save":true,
-                "known":null, "final_content":"OnProbation", "keeps_unconfirmed":true}"#,
+                "known":null, "final_content":"Any", "has_failed":true, "keeps_unconfirmed":true}"#,
         );
         assert_round_trip::<Vec<FinalContent>>(r#"["Nothing", "Any"]"#);
+        assert_eq!(serde_json::from_str::<FinalContent>(r#""OnProbation""#).unwrap(), FinalContent::Complete);
     }
 
     #[test]
-    fn final_content_counts_after_a_success_or_a_stop_unless_a_writer_has_died() {
-        use FinalContent::{Complete, OnProbation, Unconfirmed};
-        const FAILURE: i32 = 1 << 8;
+    fn final_content_counts_unless_the_job_has_crashed_or_a_writer_was_killed() {
+        use FinalContent::{Complete, Unconfirmed};
+        let exit = |code: i32| code << 8;
 
         for (cause, status, last_save, expected) in [
-            (Cause::Exited, 0, LastSave::Unknown, Complete),
-            (Cause::Exited, 0, LastSave::LogsInterrupted, OnProbation),
-            (Cause::Exited, 0, LastSave::WriterKilled, Unconfirmed),
-            (Cause::Exited, FAILURE, LastSave::Unknown, Unconfirmed),
-            (Cause::Timeout, 0, LastSave::NotRequested, Complete),
-            (Cause::Timeout, 15, LastSave::Finished, Complete),
-            (Cause::Timeout, FAILURE, LastSave::Unknown, OnProbation),
-            (Cause::HandedBack, 15, LastSave::LogsInterrupted, OnProbation),
-            (Cause::HandedBack, FAILURE, LastSave::NotRequested, Unconfirmed),
-            (Cause::HandedBack, 0, LastSave::Crashed, Unconfirmed),
-            (Cause::GuardianDied, 9, LastSave::Unknown, Unconfirmed),
+            (Cause::Exited, exit(0), LastSave::Unknown, Complete),
+            (Cause::Exited, exit(1), LastSave::Unknown, Complete),
+            (Cause::Exited, exit(255), LastSave::Unknown, Complete),
+            (Cause::Exited, exit(0), LastSave::WriterKilled, Unconfirmed),
+            (Cause::Exited, exit(139), LastSave::Unknown, Unconfirmed),
+            (Cause::Exited, 11, LastSave::Unknown, Unconfirmed),
+            (Cause::Exited, 15, LastSave::Finished, Complete),
+            (Cause::Timeout, exit(143), LastSave::Unknown, Complete),
+            (Cause::HandedBack, 15, LastSave::Unknown, Complete),
+            (Cause::HandedBack, exit(1), LastSave::NotRequested, Complete),
+            (Cause::HandedBack, 11, LastSave::NotRequested, Unconfirmed),
+            (Cause::HandedBack, exit(0), LastSave::Crashed, Unconfirmed),
+            (Cause::GuardianDied, 9, LastSave::WriterKilled, Unconfirmed),
         ] {
             let end = JobEnd { cause, status, last_save, ..JobEnd::default() };
             assert_eq!(FinalContent::after(&end), expected, "{end:?}");

@@ -174,7 +174,6 @@ impl Job {
         let mut end = JobEnd { cause, status, usage, outlived_by, ..JobEnd::default() };
         if let Some(checkpointing) = &self.checkpointing {
             end.last_save = checkpointing.last_save(&self.tree, was_killed);
-            end.terminated_files = checkpointing.terminated_files(&self.tree, was_killed);
         }
         end
     }

@@ -151,10 +151,6 @@ pub struct JobEnd {
     pub ran_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "LastSave::is_unknown")]
     pub last_save: LastSave,
-    /// The inodes of the unfinished checkpoint files whose writers have died of the stop's SIGTERM. Empty if SIGKILL or
-    /// a crash may have interrupted a save as well.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub terminated_files: Vec<u64>,
     /// The job's output, if its start was not reported. In a message, it follows the JSON after a zero byte. Only the
     /// agent process that has started the watchdog gets such a message.
     #[serde(skip)]
@@ -165,13 +161,12 @@ pub struct JobEnd {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LastSave {
     #[default]
+    #[serde(alias = "LogsInterrupted")]
     Unknown,
     /// The job was about to be stopped, but has exited before its SIGTERM.
     NotRequested,
     /// The job's shell has died of SIGTERM, and all its programs have exited with 0.
     Finished,
-    /// A signal has killed the writer of a log or a database.
-    LogsInterrupted,
     /// A signal has killed the writer of an unfinished file.
     WriterKilled,
     /// After its SIGTERM, a program has died of a signal that the watchdog has not sent.
@@ -292,10 +287,11 @@ mod tests {
             r#"{"Ended":{"cause":"Itself", "status":0, "out_of_memory":false, "usage":{"user_ms":1,
                 "system_ms":2, "largest_kib":3}, "group_killed":true, "outlived_by":{"secs":4, "nanos":0},
                 "warm":{"stays":true, "keep_files":["f"], "is_reused":true, "is_unread":true, "violation":"v"},
-                "ran_ms":5, "last_save":"WriterKilled", "terminated_files":[7]}}"#,
+                "ran_ms":5, "last_save":"WriterKilled"}}"#,
         );
 
-        assert_round_trip::<Vec<LastSave>>(r#"["NotRequested", "LogsInterrupted", "WriterKilled", "Crashed"]"#);
+        assert_round_trip::<Vec<LastSave>>(r#"["NotRequested", "WriterKilled", "Crashed"]"#);
+        assert_eq!(serde_json::from_str::<LastSave>(r#""LogsInterrupted""#).unwrap(), LastSave::Unknown);
         assert_round_trip::<Vec<Cause>>(
             r#"["Itself", {"Cancelled":"r"}, "Timeout", "HandedBack", "LeaseLost", "Unguarded"]"#,
         );

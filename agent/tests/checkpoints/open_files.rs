@@ -49,27 +49,27 @@ async fn a_file_that_stays_open_becomes_a_log_and_survives_the_death_of_its_writ
 
     world.until_logged(key, "old").await;
     assert!(world.checkpoints(key).is_empty());
-    assert_eq!(world.until_saved(key, 1).await, ["on probation a: 1, log: "]);
+    assert_eq!(world.until_saved(key, 1).await, ["a: 1, log: "]);
 
     world.stop(key, DRAINED).await;
-    assert_eq!(world.final_checkpoints(key).await[1..], ["on probation a: 1, log: 2"]);
+    assert_eq!(world.final_checkpoints(key).await[1..], ["a: 1, log: 2"]);
 }
 
 #[tokio::test]
-async fn a_failed_job_that_has_deleted_its_half_result_does_not_get_it_back() {
+#[ignore = "needs Python"]
+async fn a_write_to_mapped_memory_is_saved_although_it_changes_no_timestamp() {
     let world = World::new();
-    let commands =
-        |cleanup| format!("echo 1 >ckpt/a; exec 3>ckpt/half; {}; echo 2 >ckpt/a; {cleanup}; exit 2", world.pause());
-    let deletes = world.cluster.run(job(&commands("rm ckpt/half"))).await;
-    let keeps = world.cluster.run(job(&commands("true"))).await;
+    let program = format!(
+        "import mmap, os; file = open('ckpt/a', 'r+b'); table = mmap.mmap(file.fileno(), 0); table[16] += 1
+os.system('{}'); table[16] += 1",
+        world.pause()
+    );
+    let commands = format!("exec 3>ckpt/a; {MARK_AS_DATABASE}; printf 0 >&3; exec python3 -c \"{program}\"");
+    let key = world.cluster.run(job(&commands)).await;
 
-    for key in [deletes, keeps] {
-        assert_eq!(world.until_saved_slowly(key).await, "on probation a: 1, half: ");
-    }
+    assert!(world.until_saved_slowly(key).await.ends_with('1'));
     world.proceed();
-
-    assert_eq!(world.final_checkpoints(deletes).await[1..], ["a: 2"]);
-    assert_eq!(world.final_checkpoints(keeps).await[1..], ["unconfirmed a: 2, half: "]);
+    assert!(world.final_checkpoints(key).await.last().unwrap().ends_with('2'));
 }
 
 #[tokio::test]
@@ -85,7 +85,6 @@ async fn files_that_keep_growing_are_copied_at_one_instant() {
     let sizes = world.first_sizes(key).await;
     let appended = sizes[0] - 4_000_000;
     assert!(appended > 0 && [appended, appended - 1].contains(&sizes[1]), "{sizes:?}");
-    assert!(world.checkpoints(key)[0].starts_with(ON_PROBATION));
 }
 
 #[tokio::test]
@@ -147,7 +146,7 @@ async fn a_gibibyte_of_closed_files_does_not_lengthen_the_pause() {
         done"
     );
     let key = world.cluster.run(job(&commands)).await;
-    assert!(world.until_saved_slowly(key).await.starts_with(ON_PROBATION));
+    world.until_saved_slowly(key).await;
 
     let printed = text(&world.cluster.seen.lock().logs[&(0, key)].out);
     let longest = Duration::from_micros(printed.lines().last().unwrap().parse().unwrap());

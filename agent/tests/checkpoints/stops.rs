@@ -26,11 +26,6 @@ impl World {
         self.cluster.send(Kind::Cancel(cancel)).await;
         key
     }
-
-    /// The final checkpoints, whether they are on probation or not. That can depend on which process reaps a program.
-    async fn counted_checkpoints(&self, key: AttemptKey) -> String {
-        self.final_checkpoints(key).await.concat().replace(ON_PROBATION, "")
-    }
 }
 
 #[tokio::test]
@@ -39,7 +34,7 @@ async fn a_stopped_shell_keeps_the_last_save_and_runs_no_further_command() {
     for (shebang, code) in [("", 0), ("", 1), ("#!/bin/sh\n", 0), ("#!/bin/sh\n", 1)] {
         let program = SAVES_ON_SIGTERM.replace("exit 0", &format!("exit {code}"));
         let key = world.run_and_drain(shebang, &format!("sh -c \"{program}\"; echo next >ckpt/a"), 600).await;
-        assert_eq!(world.counted_checkpoints(key).await, "a: last", "{shebang}{code}");
+        assert_eq!(world.final_checkpoints(key).await.concat(), "a: last", "{shebang}{code}");
         assert_ne!(world.end(key).await.0, "exited");
     }
 }
@@ -69,7 +64,7 @@ async fn a_program_keeps_its_last_save_in_pipes_and_subshells_whatever_its_exit_
                 let line = line.replace("PROGRAM", &format!("./program train exit {code}"));
                 let key = world.run_and_drain(shebang, &line, 600).await;
 
-                assert_eq!(world.counted_checkpoints(key).await, "a: last", "{shebang}{line}");
+                assert_eq!(world.final_checkpoints(key).await.concat(), "a: last", "{shebang}{line}");
                 assert_eq!(text(&world.cluster.complete_log(0, key).await.out), "ready\nsaving\n", "{shebang}{line}");
                 assert_ne!(world.end(key).await.0, "exited");
             }
@@ -88,10 +83,10 @@ async fn the_end_of_a_program_decides_how_far_its_last_save_counts() {
             600,
             "a: last",
         ),
-        ("exec ./program train exit 1", 600, "on probation a: last"),
-        ("exec ./program train true", 2, "on probation a: last"),
+        ("exec ./program train exit 1", 600, "a: last"),
+        ("exec ./program train true", 2, "a: last"),
         // As in Snakemake, a step starts before the last SIGTERM, and its output is removed afterwards.
-        ("exec ./program train 'sleep 600 >ckpt/step; rm ckpt/step; exit 1'", 2, "on probation a: last"),
+        ("exec ./program train 'sleep 600 >ckpt/step; rm ckpt/step; exit 1'", 2, "a: last"),
         ("ulimit -c 0; exec ./program train 'kill -ABRT $$'", 600, "unconfirmed a: last"),
         ("exec ./program train 'exec 3>ckpt/half'", 2, "unconfirmed a: last, half: "),
     ] {
@@ -114,7 +109,7 @@ async fn the_child_of_a_launcher_that_passes_on_no_signal_gets_its_own() {
     for (launcher, grace_seconds) in [("trap exit TERM; PROGRAM & wait", 600), ("trap true TERM; PROGRAM; true", 4)] {
         let launcher = launcher.replace("PROGRAM", "./program train exit 0");
         let key = world.run_and_drain("", &format!("exec ./program -c '{launcher}'"), grace_seconds).await;
-        assert_eq!(world.counted_checkpoints(key).await, "a: last", "{launcher}");
+        assert_eq!(world.final_checkpoints(key).await.concat(), "a: last", "{launcher}");
     }
 }
 
@@ -123,11 +118,11 @@ async fn the_commands_of_a_trap_get_no_signal_and_keep_their_filter() {
     let world = World::new();
     let line = "exec > >(cat); trap 'sleep 3 && echo copying && echo copy >ckpt/b; exit' TERM; ./program train exit 0";
     let key = world.run_and_drain("", line, 600).await;
-    assert_eq!(world.counted_checkpoints(key).await, "a: last, b: copy");
+    assert_eq!(world.final_checkpoints(key).await.concat(), "a: last, b: copy");
 }
 
 #[tokio::test]
-async fn no_exit_code_spares_the_files_of_a_killed_writer_their_probation() {
+async fn the_files_of_a_killed_writer_are_unconfirmed_whatever_the_exit_code() {
     let world = World::new();
     let mut keys = Vec::new();
     for line in [
@@ -141,33 +136,8 @@ async fn no_exit_code_spares_the_files_of_a_killed_writer_their_probation() {
 
     for (line, key) in keys {
         let saved = world.final_checkpoints(key).await;
-        assert!(saved.len() == 1 && saved[0].starts_with(ON_PROBATION), "{line}: {saved:?}");
+        assert!(saved.len() == 1 && saved[0].starts_with("unconfirmed "), "{line}: {saved:?}");
     }
-}
-
-#[tokio::test]
-async fn a_stop_keeps_finished_steps_beside_a_new_file_but_not_an_overwritten_save() {
-    let world = World::new();
-    let commands = |file| {
-        let pause = world.pause();
-        format!(
-            "#!/bin/sh\necho whole >ckpt/a; {pause}; echo step >ckpt/b; exec 3>ckpt/{file}; echo ready; exec sleep 600"
-        )
-    };
-    let adds = world.cluster.run(job(&commands("c"))).await;
-    let overwrites = world.cluster.run(job(&commands("a"))).await;
-
-    for key in [adds, overwrites] {
-        world.until_saved(key, 1).await;
-    }
-    world.proceed();
-    for key in [adds, overwrites] {
-        world.until_logged(key, "ready").await;
-        world.stop(key, DRAINED).await;
-    }
-
-    assert_eq!(world.final_checkpoints(adds).await[1..], ["on probation a: whole, b: step, c: "]);
-    assert_eq!(world.final_checkpoints(overwrites).await[1..], ["unconfirmed a: , b: step"]);
 }
 
 #[tokio::test]
@@ -181,8 +151,8 @@ async fn a_stop_waits_for_a_save_in_progress_unless_the_job_is_a_gang() {
     let single = world.cluster.run(single).await;
     let rank = world.cluster.run(rank).await;
 
-    assert_eq!(world.final_checkpoints(rank).await, ["on probation a: half"]);
-    assert_eq!(world.counted_checkpoints(single).await, "a: half\nwhole");
+    assert_eq!(world.final_checkpoints(rank).await, ["unconfirmed a: half"]);
+    assert_eq!(world.final_checkpoints(single).await.concat(), "a: half\nwhole");
     assert_eq!(world.end(single).await.0, "timeout");
 }
 
@@ -191,7 +161,7 @@ async fn a_young_log_in_append_mode_does_not_spoil_a_stop() {
     let world = World::new();
     let key =
         world.run_and_drain("#!/bin/sh\n", "echo 1 >ckpt/a; exec 3>>ckpt/log; echo ready; exec sleep 600", 600).await;
-    assert_eq!(world.final_checkpoints(key).await, ["on probation a: 1, log: "]);
+    assert_eq!(world.final_checkpoints(key).await, ["a: 1, log: "]);
 }
 
 #[tokio::test]

@@ -5,9 +5,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use futures::{StreamExt as _, stream};
 use hodei_bundle::{Digest, Outputs, Pattern};
 use hodei_proto::v1::{
-    self, Bundle, CheckpointKind, ListBundlesRequest, ListBundlesResponse, ListFilesRequest, ListFilesResponse,
-    PlacedBundle, ReadBundlesRequest, ReadBundlesResponse, SaveCheckpointRequest, SaveCheckpointResponse,
-    UploadRequest, UploadResponse, file_service_server::FileService, upload_response,
+    self, Bundle, CheckpointKind, CheckpointOrigin, ListBundlesRequest, ListBundlesResponse, ListFilesRequest,
+    ListFilesResponse, PlacedBundle, ReadBundlesRequest, ReadBundlesResponse, SaveCheckpointRequest,
+    SaveCheckpointResponse, UploadRequest, UploadResponse, file_service_server::FileService, upload_response,
 };
 
 use super::*;
@@ -15,6 +15,9 @@ use super::*;
 const CHUNK_BYTES: usize = 100_000;
 
 type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+/// A digest, and what the agent has said about that content.
+type SavedCheckpoint = (String, (CheckpointKind, CheckpointOrigin));
 
 #[derive(Default)]
 pub struct Bundles {
@@ -35,7 +38,7 @@ pub struct Bundles {
     /// The answer to every upload.
     pub refusal: Option<Status>,
     /// The digests that each attempt has recorded, oldest first.
-    pub checkpoints: BTreeMap<AttemptKey, Vec<(String, CheckpointKind)>>,
+    pub checkpoints: BTreeMap<AttemptKey, Vec<SavedCheckpoint>>,
     pub checkpoint_errors: BTreeMap<AttemptKey, String>,
     /// The attempts whose saves have failed for a whole interval.
     pub failing_checkpoints: Vec<AttemptKey>,
@@ -89,7 +92,7 @@ impl FileService for Service {
         &self,
         request: Request<SaveCheckpointRequest>,
     ) -> Result<Response<SaveCheckpointResponse>, Status> {
-        let kind = request.get_ref().kind();
+        let kind = (request.get_ref().kind(), request.get_ref().origin());
         let SaveCheckpointRequest { attempt, digest, error, is_failing, .. } = request.into_inner();
         let key = AttemptKey::from_wire(attempt.as_ref()).unwrap();
         if self.cluster.seen.lock().results.contains_key(&key) {

@@ -139,7 +139,6 @@ pub fn end() -> AttemptOutcome {
         warm: Default::default(),
         ran_ms: None,
         last_save: Default::default(),
-        terminated_files: Vec::new(),
         output: Default::default(),
     })
 }

@@ -60,7 +60,6 @@ struct Spool {
     totals: LogEnd,
     outputs: Outputs,
     has_exited: bool,
-    has_failed: bool,
     untold: Option<End>,
 }
 
@@ -90,11 +89,6 @@ impl Process {
         spool.has_exited = true;
         spool.untold = Some(End::Exited);
         self.shared.changed.notify_one();
-    }
-
-    /// Makes [`Self::exit`] report exit code 1.
-    pub fn fail(&self) {
-        self.shared.spool.borrow_mut().has_failed = true;
     }
 
     /// Waits until a node cannot take the outputs that came with the result.
@@ -204,13 +198,10 @@ impl Child {
         Some(LogBatch { data: data.into(), ..batch })
     }
 
-    /// Adds the totals of the log, a failure, and the outputs.
+    /// Adds the totals of the log, and the outputs.
     pub fn complete(&self, result: &mut JobResult) {
         let spool = self.shared.spool.borrow();
         result.log = Some(spool.totals);
-        if let Some(reason) = result.reason.as_mut().filter(|reason| spool.has_failed && reason.exit_code.is_some()) {
-            reason.exit_code = Some(1);
-        }
 
         match spool.outputs.clone() {
             Outputs::None => {}

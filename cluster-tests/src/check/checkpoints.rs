@@ -9,8 +9,7 @@
 //! had ended. A [`Version`] counts as recorded if its save was acknowledged, a user has read it, or an attempt has
 //! resumed from it.
 //!
-//! There are two exceptions. An unconfirmed checkpoint never counts as recorded. And the cluster may pass over a
-//! checkpoint on probation, but only after an attempt has failed to load it.
+//! An unconfirmed checkpoint never counts as recorded.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,8 +24,6 @@ struct Job {
     recorded: BTreeMap<Version, RecordIndex>,
     resumes: Vec<Resume>,
     unconfirmed: BTreeSet<Version>,
-    /// The first record in which an attempt fails to load each version.
-    unloadable: BTreeMap<Version, RecordIndex>,
 }
 
 struct Resume {
@@ -49,9 +46,6 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
             }
             Training::Unconfirmed(version) => {
                 job.unconfirmed.insert(*version);
-            }
-            Training::Unloadable(version) => {
-                job.unloadable.entry(*version).or_insert(at);
             }
             Training::Saved(version) if job.unconfirmed.contains(version) => {}
             Training::Saved(version) => job.record(judge, at, *version),
@@ -90,12 +84,6 @@ impl Job {
         self.recorded.entry(version).or_insert(at);
     }
 
-    /// The recorded versions that the cluster may not pass over at the record `at`, oldest first.
-    fn binding(&self, at: RecordIndex) -> impl DoubleEndedIterator<Item = (&Version, &RecordIndex)> {
-        let has_failed = move |version| self.unloadable.get(version).is_some_and(|failed_at| *failed_at < at);
-        self.recorded.iter().filter(move |(version, _)| !has_failed(*version))
-    }
-
     fn resume(&mut self, judge: &mut Judge<'_>, resume: Resume) {
         if let Some(version) = resume.from {
             self.record(judge, resume.at, version);
@@ -105,7 +93,8 @@ impl Job {
 
     /// A read must not return an older checkpoint than the newest one that was recorded when the read began.
     fn read(&mut self, judge: &mut Judge<'_>, at: RecordIndex, asked_ns: u64, found: Option<Version>) {
-        let newest = self.binding(at).rfind(|(_, recorded_at)| judge.evidence.record(**recorded_at).t_ns < asked_ns);
+        let newest =
+            self.recorded.iter().rfind(|(_, recorded_at)| judge.evidence.record(**recorded_at).t_ns < asked_ns);
         if let Some((&newest, &recorded_at)) = newest
             && found < Some(newest)
         {
@@ -120,7 +109,7 @@ impl Job {
 
     fn check_resumes(&self, judge: &mut Judge<'_>) {
         for &Resume { at, attempt, from } in &self.resumes {
-            let newest = self.binding(at).rfind(|(version, _)| version.attempt < attempt);
+            let newest = self.recorded.iter().rfind(|(version, _)| version.attempt < attempt);
             let Some((&missed, &recorded_at)) = newest.filter(|(version, _)| from < Some(**version)) else { continue };
 
             let lines = judge.lines(at, recorded_at);

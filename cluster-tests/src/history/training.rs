@@ -16,8 +16,6 @@ pub enum Training {
     Rejected(Version),
     /// The agent reports this checkpoint as unconfirmed.
     Unconfirmed(Version),
-    /// The program has failed to load this checkpoint, which the agent has put on probation.
-    Unloadable(Version),
     /// A user has downloaded the newest checkpoint.
     Read { asked_ns: u64, found: Content },
 }

@@ -67,7 +67,7 @@ pub async fn ask(cluster: &Cluster) -> Vec<(String, Value)> {
         "job tasks tasks",
         "job get measured",
         "job get crashed",
-        "job get probation",
+        "job get resumed",
     ];
     let mut answers = answer_all(cluster, lists.map(str::to_owned).to_vec()).await;
 

@@ -5,7 +5,6 @@ use std::{fs, time::Duration};
 
 use tokio::time::sleep;
 
-use super::fill::WAIT_TIMEOUT;
 use crate::{Cli, Cluster, wait};
 
 /// The size of the file of the job `parts`, which has only zeros. Files above 8 MiB travel in parts.
@@ -65,21 +64,15 @@ async fn copy_large_file(cluster: &Cluster) {
     run(&cluster.cli(), "job run --name parts --input-file large --output-file copy -- cp large copy").await;
 }
 
-/// Leaves the job `crashed` with unconfirmed content in two directories, and the job `probation` with a checkpoint on probation.
+/// Leaves the job `crashed` with unconfirmed content in two directories, and the job `resumed` with what two failures have left.
 async fn leave_doubtful_checkpoints(cluster: &Cluster) {
     let options = ["--name", "crashed", "--checkpoint", "model", "--checkpoint", "data"];
     let crashed = cluster.submit(&options, &["bash", "-c", "echo a > model/a; echo b > data/b; kill -SEGV $$"]).await;
     cluster.wait_state(&crashed, "Failed").await;
 
-    let script = "echo a > state/closed; exec 3> state/open; echo b >&3; echo saved; exec sleep 600";
-    let stopped = cluster.submit(&["--name", "probation", "--checkpoint", "state"], &["bash", "-c", script]).await;
-    wait::until_true("the job has written its files", WAIT_TIMEOUT, || async {
-        cluster.cli().run(&["job", "logs", &stopped]).await.text() == "saved"
-    })
-    .await;
-
-    run(&cluster.cli(), "job cancel probation").await;
-    cluster.wait_state(&stopped, "Cancelled").await;
+    let options = ["--name", "resumed", "--checkpoint", "state", "--retries", "1"];
+    let resumed = cluster.submit(&options, &["sh", "-c", "echo $HODEI_ATTEMPT > state/attempt; exit 1"]).await;
+    cluster.wait_state(&resumed, "Failed").await;
 }
 
 /// Enrolls `bob` into the team `web`. He releases a job of `ana`.

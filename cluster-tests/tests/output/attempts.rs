@@ -73,10 +73,10 @@ async fn a_job_that_is_killed_while_it_saves_resumes_from_its_complete_checkpoin
 
 #[tokio::test]
 async fn what_a_crash_leaves_in_several_directories_is_used_only_on_request() {
-    let script = r#"echo "found [$(cat a/model b/log | xargs)]"; echo 1 >a/model; echo 2 >b/log; exit 1"#;
+    let script = r#"echo "found [$(cat a/model b/log | xargs)]"; echo 1 >a/model; echo 2 >b/log; kill -SEGV $$"#;
     let cluster = cluster_with_job(&["--checkpoint", "a", "--checkpoint", "b"], script).await;
     let cli = cluster.cli();
-    cli.run(&["job", "wait", "work"]).await.expect(1);
+    cli.run(&["job", "wait", "work"]).await.expect(139);
     assert!(cli.ok(&["job", "get", "work"]).await.contains("a and b, not saved; an unconfirmed one"));
 
     assert!(cli.run(&["job", "download", "work", "--checkpoint"]).await.stderr.contains("--checkpoint=unconfirmed"));
@@ -88,16 +88,21 @@ async fn what_a_crash_leaves_in_several_directories_is_used_only_on_request() {
 }
 
 #[tokio::test]
-async fn an_attempt_that_cannot_load_the_save_of_a_stop_is_repeated_without_it() {
+async fn the_checkpoint_from_before_the_failures_is_offered_but_never_chosen_unasked() {
     let script = r#"
-        [ ! -e ckpt/broken ] || exit 1
-        [ "$HODEI_ATTEMPT" = 1 ] || exit 0
-        trap "touch ckpt/broken; exit 2" TERM; echo training; sleep 300 & wait"#;
-    let cluster = cluster_with_job(&["--checkpoint", "ckpt"], script).await;
+        echo "found [$(cat ckpt/model)]"; echo $HODEI_ATTEMPT >>ckpt/log
+        [ ! -e ckpt/model ] || { echo broken >ckpt/model; exit 1; }
+        trap "echo whole >ckpt/model; exit 2" TERM; echo training; sleep 300 & wait"#;
+    let cluster = cluster_with_job(&["--checkpoint", "ckpt", "--retries", "1"], script).await;
+    let cli = cluster.cli();
 
     wait_for_line(&cluster, "training").await;
     drain(&cluster).await;
-    cluster.cli().ok(&["job", "wait", "work"]).await;
-    assert_eq!(cluster.cli().json(&["job", "get", "work"]).await["attempt"], 4);
-    assert!(cluster.cli().run(&["job", "logs", "work"]).await.stderr.contains("set aside as unconfirmed"));
+    cli.run(&["job", "wait", "work"]).await.expect(1);
+    assert_eq!(cli.json(&["job", "get", "work"]).await["attempt"], 3);
+    wait_for_line(&cluster, "found [broken]").await;
+
+    assert!(cli.ok(&["job", "get", "work"]).await.contains("`job retry --resume previous`"));
+    cli.ok(&["job", "retry", "work", "--resume", "previous"]).await;
+    wait_for_line(&cluster, "found [whole]").await;
 }

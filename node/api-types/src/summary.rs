@@ -93,7 +93,14 @@ fn checkpoint_text(job: &v1::Job, now_ms: i64) -> Option<String> {
     };
     let unconfirmed = job.unconfirmed_checkpoint.as_ref().filter(|checkpoint| !checkpoint.lost);
     let unconfirmed = unconfirmed.map(|checkpoint| format!("; an unconfirmed one from {}", age_and_size(checkpoint)));
-    Some(format!("{directories}, {status}{}", unconfirmed.unwrap_or_default()))
+
+    let has_resumed = job.attempt > 1 || !job.retry_of.is_empty();
+    let previous =
+        job.checkpoints.get(1).filter(|previous| !previous.lost && has_resumed && job.state() == JobState::Failed);
+    let hint = previous.map_or_default(|previous| {
+        format!("; if it is broken, `job retry --resume previous` takes the one from {}", age_and_size(previous))
+    });
+    Some(format!("{directories}, {status}{hint}{}", unconfirmed.unwrap_or_default()))
 }
 
 fn array_limit(job: &v1::Job) -> Option<String> {

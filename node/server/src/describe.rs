@@ -73,7 +73,7 @@ fn with_spec(state: &State, row: &Row, spec: Option<JobSpec>) -> Job {
 
 /// Adds a job's checkpoints, and the outputs of its attempts.
 fn add_saved_files(wire: &mut Job, state: &State, job: JobId) {
-    wire.checkpoints = checkpoints::to_wire(state, &state.checkpoints(job));
+    wire.checkpoints = checkpoints::to_wire(state, &state.newest_and_previous_checkpoint(job));
     wire.unconfirmed_checkpoint = checkpoints::to_wire(state, state.unconfirmed_checkpoint(job).as_slice()).pop();
     state.checkpoint_error(job).unwrap_or_default().clone_into(&mut wire.checkpoint_error);
 

@@ -22,19 +22,13 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use self::{
-    pause::Pause,
-    processes::{CheckpointFiles, Writing},
-    stop::StagedStop,
-};
+use self::{pause::Pause, processes::CheckpointFiles, stop::StagedStop};
 use super::{termination::Termination, tree::ProcessTree, wire::LastSave};
 use crate::host::{clock::BootTime, job_dir::FOLDER};
 
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 /// The other members of a gang wait for a frozen one, and may time out.
 const MAX_GANG_PAUSE: Duration = Duration::from_secs(10);
-/// How many inodes fit into the report of a job's end.
-const MAX_TERMINATED_FILES: usize = 64;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointSettings {
@@ -49,8 +43,8 @@ pub struct Checkpointing {
     is_gang: bool,
     pause: Option<Pause>,
     stop: Option<StagedStop>,
-    /// The most that a process was writing when SIGKILL hit it. `None` until SIGKILL is sent.
-    killed: Option<Writing>,
+    /// Whether SIGKILL has hit the writer of an unfinished file. `None` until SIGKILL is sent.
+    killed: Option<bool>,
     /// Whether the main process has exited before it got any signal.
     has_exited_unasked: bool,
 }
@@ -137,8 +131,7 @@ impl Checkpointing {
     /// Notes what the job's processes are writing. Call this before SIGKILL.
     pub fn before_kill(&mut self) {
         if self.killed.is_none() {
-            let writings = processes::list().into_iter().map(|process| self.files.written_by(process.pid));
-            self.killed = Some(writings.max().unwrap_or_default());
+            self.killed = Some(processes::list().iter().any(|process| self.files.has_unfinished(process.pid)));
         }
     }
 
@@ -153,24 +146,16 @@ impl Checkpointing {
 
     /// The main process must have been reaped. `was_killed` says whether it may have died of the watchdog's SIGKILL.
     pub fn last_save(&self, tree: &ProcessTree, was_killed: bool) -> LastSave {
-        let terminated = self.stop.as_ref().map_or_default(StagedStop::interrupted);
-        let interrupted = terminated.max(self.killed.unwrap_or_default());
+        let has_killed_writer =
+            self.killed == Some(true) || self.stop.as_ref().is_some_and(StagedStop::has_killed_writer);
 
         match &self.stop {
-            _ if interrupted == Writing::Unfinished => LastSave::WriterKilled,
+            _ if has_killed_writer => LastSave::WriterKilled,
             Some(_) if self.has_exited_unasked => LastSave::NotRequested,
             Some(_) if stop::has_crashed(tree, was_killed) => LastSave::Crashed,
-            _ if interrupted == Writing::Logs => LastSave::LogsInterrupted,
             Some(stop) if !was_killed && stop.have_programs_succeeded(tree) => LastSave::Finished,
             _ => LastSave::Unknown,
         }
-    }
-
-    /// See [`JobEnd::terminated_files`](super::wire::JobEnd::terminated_files). Call it like [`Self::last_save`].
-    pub fn terminated_files(&self, tree: &ProcessTree, was_killed: bool) -> Vec<u64> {
-        let has_other_doubt = self.killed == Some(Writing::Unfinished) || stop::has_crashed(tree, was_killed);
-        let stop = self.stop.as_ref().filter(|_| !has_other_doubt);
-        stop.into_iter().flat_map(StagedStop::interrupted_files).copied().take(MAX_TERMINATED_FILES).collect()
     }
 
     pub fn poll_fd(&self) -> Option<BorrowedFd<'_>> {

@@ -1,22 +1,24 @@
 //! Reads from `/proc` how a job's processes react to SIGTERM, and which checkpoint files they are writing.
 
 use std::{
-    env, fs,
-    os::unix::fs::MetadataExt as _,
+    collections::BTreeSet,
+    env,
+    fs::{self, File},
+    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
 };
 
 use nix::{
-    libc::{O_ACCMODE, O_APPEND, O_RDONLY},
+    libc::{O_ACCMODE, O_APPEND, O_PATH, O_RDONLY},
     sys::signal::Signal,
     unistd::{Pid, getsid},
 };
 
 use crate::{
     host::{
+        database::is_journal,
         job_processes::read_as_owner,
         procfs::{self, Stat},
-        sqlite::is_journal,
     },
     watchdog::tree,
 };
@@ -39,14 +41,18 @@ pub enum Reaction {
     Handles,
 }
 
-/// What a process has open for writing in the checkpoint directories, in the order of the harm that its death does.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Writing {
-    #[default]
-    Nothing,
-    /// Logs or databases, which are made to survive a kill.
-    Logs,
-    Unfinished,
+/// A file of the checkpoint that a process has open for writing.
+pub struct OpenFile {
+    path: PathBuf,
+    is_log: bool,
+    /// Refers to the file after its writer has died. `None` if the watchdog could not open it.
+    handle: Option<File>,
+}
+
+impl OpenFile {
+    pub fn is_deleted(&self) -> bool {
+        self.handle.as_ref().is_some_and(|handle| handle.metadata().is_ok_and(|file| file.nlink() == 0))
+    }
 }
 
 pub struct CheckpointFiles {
@@ -89,16 +95,19 @@ impl Process {
 }
 
 impl CheckpointFiles {
-    pub fn written_by(&self, pid: Pid) -> Writing {
-        self.open_files(pid).into_iter().map(|(_, writing)| writing).max().unwrap_or_default()
+    pub fn has_unfinished(&self, pid: Pid) -> bool {
+        !self.unfinished_of(pid).is_empty()
     }
 
-    /// The inodes of the unfinished files that a process writes.
-    pub fn unfinished_of(&self, pid: Pid) -> impl Iterator<Item = u64> {
-        self.open_files(pid).into_iter().filter(|(_, writing)| *writing == Writing::Unfinished).map(|(inode, _)| inode)
+    /// The unfinished files that a process writes. Logs and databases are made to survive the death of their writer.
+    pub fn unfinished_of(&self, pid: Pid) -> Vec<OpenFile> {
+        let mut files = self.open_files(pid);
+        let paths: BTreeSet<PathBuf> = files.iter().map(|file| file.path.clone()).collect();
+        files.retain(|file| !file.is_log && !is_journal(&file.path, |database| paths.contains(database)));
+        files
     }
 
-    fn open_files(&self, pid: Pid) -> Vec<(u64, Writing)> {
+    fn open_files(&self, pid: Pid) -> Vec<OpenFile> {
         let read = || {
             let mut files = Vec::new();
             for descriptor in fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten() {
@@ -113,8 +122,8 @@ impl CheckpointFiles {
         read_as_owner(pid, read).unwrap_or_default()
     }
 
-    /// The inode and the kind of the descriptor's file; `None` unless it writes to a file of the checkpoint.
-    fn classify(&self, pid: Pid, descriptor: &fs::DirEntry, target: &Path) -> Option<(u64, Writing)> {
+    /// `None` unless the descriptor writes to a file of the checkpoint.
+    fn classify(&self, pid: Pid, descriptor: &fs::DirEntry, target: &Path) -> Option<OpenFile> {
         // Check the path first, because `stat` could block on another file system.
         self.directories.iter().find(|directory| target.starts_with(directory))?;
         let file = fs::metadata(descriptor.path()).ok().filter(|file| file.is_file() && file.nlink() > 0)?;
@@ -124,8 +133,9 @@ impl CheckpointFiles {
         let flags = i32::from_str_radix(flags.trim(), 8).ok().filter(|flags| flags & O_ACCMODE != O_RDONLY)?;
 
         // A file in append mode is a log, however young it is.
-        let is_log = flags & O_APPEND != 0 || is_journal(target) || self.logs.contains(&file.ino());
-        Some((file.ino(), if is_log { Writing::Logs } else { Writing::Unfinished }))
+        let is_log = flags & O_APPEND != 0 || self.logs.contains(&file.ino());
+        let handle = File::options().read(true).custom_flags(O_PATH).open(descriptor.path()).ok();
+        Some(OpenFile { path: target.to_owned(), is_log, handle })
     }
 }
 

@@ -3,7 +3,7 @@
 //! Each wave is chosen and sent while the job is frozen. So no process forks or opens a file in between, and no shell
 //! starts its next command because its child has died first.
 
-use std::{collections::BTreeSet, os::unix::process::ExitStatusExt as _, process::ExitStatus, time::Duration};
+use std::{os::unix::process::ExitStatusExt as _, process::ExitStatus, time::Duration};
 
 use nix::{
     libc::{SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGKILL, SIGSEGV, SIGSYS, SIGTERM, SIGTRAP},
@@ -12,7 +12,7 @@ use nix::{
 };
 
 use super::{
-    processes::{self, CheckpointFiles, Process, Reaction, Writing},
+    processes::{self, CheckpointFiles, OpenFile, Process, Reaction},
     waves::Waves,
 };
 use crate::{
@@ -37,10 +37,8 @@ pub struct StagedStop {
     /// The freeze for a wave that is due, and when to stop waiting for it.
     freeze: Option<(Freezer, BootTime)>,
     check_at: BootTime,
-    /// The most that a process was writing when it died of SIGTERM.
-    interrupted: Writing,
-    /// The inodes of the unfinished files whose writers have died of SIGTERM.
-    interrupted_files: BTreeSet<u64>,
+    /// The unfinished files whose writers have died of SIGTERM.
+    interrupted: Vec<OpenFile>,
     /// The handlers that have got SIGTERM.
     handlers: Vec<Pid>,
     /// Whether SIGTERM has killed a process that is not a shell.
@@ -55,8 +53,7 @@ impl StagedStop {
             waves: Waves::new(tree.main(), schedule.grace, schedule.sigterm_by, schedule.kill_by),
             freeze: None,
             check_at: schedule.checkpoint_by,
-            interrupted: Writing::Nothing,
-            interrupted_files: BTreeSet::new(),
+            interrupted: Vec::new(),
             handlers: Vec::new(),
             has_killed_program: false,
         }
@@ -70,12 +67,9 @@ impl StagedStop {
         self.waves.has_begun()
     }
 
-    pub fn interrupted(&self) -> Writing {
-        self.interrupted
-    }
-
-    pub fn interrupted_files(&self) -> &BTreeSet<u64> {
-        &self.interrupted_files
+    /// Whether SIGTERM has left an unfinished file. Tools such as Snakemake delete the output of an interrupted step.
+    pub fn has_killed_writer(&self) -> bool {
+        self.interrupted.iter().any(|file| !file.is_deleted())
     }
 
     pub fn next_check(&self) -> BootTime {
@@ -121,7 +115,7 @@ impl StagedStop {
 
         // Freeze the job if a wave is due, and send the wave if it is still due then.
         let processes = processes::list();
-        let writes_unfinished = |process: &Process| files.written_by(process.pid) == Writing::Unfinished;
+        let writes_unfinished = |process: &Process| files.has_unfinished(process.pid);
         self.check_at = now.plus(POLL_INTERVAL);
         match self.waves.due(&processes, writes_unfinished, now) {
             None => self.thaw(),
@@ -145,8 +139,7 @@ impl StagedStop {
     fn terminate(&mut self, targets: &[Process], tree: &mut ProcessTree, files: &CheckpointFiles) {
         for target in targets {
             if target.on_sigterm == Reaction::Dies {
-                self.interrupted = self.interrupted.max(files.written_by(target.pid));
-                self.interrupted_files.extend(files.unfinished_of(target.pid));
+                self.interrupted.extend(files.unfinished_of(target.pid));
                 self.has_killed_program |= !target.is_shell;
             }
             if target.is_handler() {

@@ -3,8 +3,7 @@
 //! Each save is a task that outlives its attempt, as a request in a slow network would. So an attempt that is lost, preempted or
 //! cancelled tries to record one more checkpoint, often after the next attempt has started.
 //!
-//! Some saves are unconfirmed. Others are on probation, and the program fails to load them. The job has no retries for failures,
-//! so it ends unless the cluster falls back for free.
+//! Some saves are unconfirmed.
 
 use std::{ops::Range, time::Duration};
 
@@ -27,7 +26,7 @@ const RECORD_DELAY: Duration = Duration::from_millis(900);
 const LATE_DELAY_MS: Range<u64> = 0..3_000;
 
 impl Attempt {
-    /// Saves one checkpoint after the other, until the attempt is killed. Returns if it cannot load its checkpoint.
+    /// Saves one checkpoint after the other, until the attempt is killed.
     pub(super) async fn train(&self) {
         let AttemptRef { job_id: job, attempt, .. } = self.id.clone();
         let context = &self.programs.context;
@@ -37,12 +36,7 @@ impl Attempt {
         let found = self
             .retry_transfer(async |channel| training::download(channel, offered, Some(self.id.clone())).await)
             .await;
-        let resumed = found.version();
         note(context, &job, Training::Resumed { attempt, found });
-        if let Some(version) = resumed.filter(|version| self.kind_of(*version) == CheckpointKind::OnProbation) {
-            note(context, &job, Training::Unloadable(version));
-            return self.process.fail();
-        }
 
         for step in 1..u32::MAX {
             let version = Version { attempt, step };
@@ -71,12 +65,11 @@ impl Attempt {
         }
     }
 
-    /// Every other checkpoint is doubtful, so that an attempt often ends with one.
+    /// Every third checkpoint is unconfirmed, so that an attempt often ends with one.
     fn kind_of(&self, version: Version) -> CheckpointKind {
-        match (version.attempt + version.step) % 4 {
+        match (version.attempt + version.step) % 3 {
             _ if !self.process.run.keeps_unconfirmed => CheckpointKind::Closed,
-            0 => CheckpointKind::OnProbation,
-            2 => CheckpointKind::Unconfirmed,
+            0 => CheckpointKind::Unconfirmed,
             _ => CheckpointKind::Closed,
         }
     }

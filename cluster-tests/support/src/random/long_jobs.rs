@@ -2,7 +2,7 @@
 
 use hodei_state::{
     State,
-    checkpoint::{CheckpointOptions, DEFAULT_INTERVAL_MS, Doubt, PROBATION_LEVEL},
+    checkpoint::{CheckpointOptions, DEFAULT_INTERVAL_MS, Doubt, LeftBy, NO_FALLBACK_LEVEL, PROBATION_LEVEL},
     command::{Command, Envelope, SaveCheckpoint, SaveHistory, SaveServiceOutput, Submission},
     extensions::Extensions,
     files::{BundleInfo, StoredBundle},
@@ -55,6 +55,9 @@ impl Dice {
         let digest = state.bundles().nth(usize::from(self.c % 4)).map(|bundle| bundle.info.digest);
         let extensions = match self.x % 5 {
             _ if state.feature_level() < PROBATION_LEVEL => Extensions::default(),
+            0 if state.feature_level() >= NO_FALLBACK_LEVEL => {
+                Extensions::default().with(SaveCheckpoint::LEFT_BY, &LeftBy::Failure)
+            }
             0 | 1 => Extensions::default().with(SaveCheckpoint::DOUBT, &Doubt::OnProbation),
             2 => Extensions::default().with(SaveCheckpoint::DOUBT, &Doubt::Unconfirmed),
             3 => Extensions::default().with(SaveCheckpoint::FAILING, &()),

@@ -11,7 +11,7 @@ use crate::{
     model::{
         array::{Entries, TaskSet},
         ca::CaRequest,
-        checkpoint::{CheckpointOptions, Doubt, Resume},
+        checkpoint::{CheckpointOptions, Doubt, LeftBy, Resume},
         condition::Condition,
         dependencies::{Dependencies, RollbackTargets},
         files::{Digest, JobFiles, StoredBundle},
@@ -153,6 +153,8 @@ command_fields! {
         1, level 8, pub DOUBT: Doubt;
         /// The error has lasted for a whole interval.
         2, level 8, pub FAILING: ();
+        /// The checkpoint is the final content of its attempt.
+        3, level 9, pub LEFT_BY: LeftBy;
     };
     DrainWithOptions in DrainWithOptions(command) => command.extensions, DrainWithOptions {
         /// The drain is a [repair](crate::maintenance::Repair), if the worker has a plan.

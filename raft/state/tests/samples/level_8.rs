@@ -2,7 +2,7 @@
 //! next level gets its own.
 
 mod arrays;
-mod checkpoints;
+pub(super) mod checkpoints;
 mod gpus;
 pub mod histories;
 mod marks;

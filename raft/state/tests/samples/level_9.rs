@@ -2,9 +2,10 @@
 //! next level gets its own.
 
 use hodei_state::{
+    checkpoint::LeftBy,
     command::{
         AccessCommand, Command, CreateToken, Envelope, NodeHello, OrderWorker, PutSchedule, PutSecret, PutTemplate,
-        SubmitWithOptions,
+        SaveCheckpoint, SubmitWithOptions,
     },
     extensions::Extensions,
     ids::{Caller, JobId, RequestId, Role, SecretId, TokenId, UserId, WorkerId},
@@ -13,10 +14,14 @@ use hodei_state::{
     spec::Body,
 };
 
-use super::{ADMIN, History, level_3::submit, level_8::services};
+use super::{
+    ADMIN, History,
+    level_3::submit,
+    level_8::{checkpoints, services},
+};
 
 /// The rolling hash after the whole history.
-pub const HASH: &str = "17ab8805c104240a32b822448db13fff";
+pub const HASH: &str = "6a72d54d1189ff11d87a4f67220db542";
 
 pub fn history() -> Vec<(u64, Envelope)> {
     let mut history = History { entries: Vec::new() };
@@ -54,7 +59,18 @@ pub fn history() -> Vec<(u64, Envelope)> {
 
     let started_by = Extensions::default().with(SubmitWithOptions::STARTED_BY, &Caller::User(UserId(0x901)));
     submit(&mut history, 0x904, None, started_by);
+
+    add_checkpoint_of_a_failure(&mut history);
     history.entries
+}
+
+fn add_checkpoint_of_a_failure(history: &mut History) {
+    history.workers();
+    checkpoints::submit(history);
+
+    let attempt = checkpoints::assign(history, 1);
+    checkpoints::save(history, attempt, 1, Extensions::default());
+    checkpoints::save(history, attempt, 2, Extensions::default().with(SaveCheckpoint::LEFT_BY, &LeftBy::Failure));
 }
 
 /// A template and a schedule whose files need no `version`.

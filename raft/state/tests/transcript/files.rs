@@ -4,7 +4,7 @@ use std::{error::Error, fmt::Write as _};
 
 use hodei_state::{
     State,
-    checkpoint::{CheckpointOptions, DEFAULT_INTERVAL_MS, Doubt, Resume},
+    checkpoint::{CheckpointOptions, DEFAULT_INTERVAL_MS, Doubt, LeftBy, Resume},
     command::{Command, Envelope, JobFinished, PartsCommand, SaveCheckpoint, StartJob, SubmitWithOptions},
     extensions::Extensions,
     files::{BundleInfo, Digest, Input, JobFiles, Output},
@@ -79,7 +79,7 @@ fn parts(arguments: &Arguments<'_>) -> Parsed<PartsCommand> {
     })
 }
 
-/// save ATTEMPT W/S SEQUENCE [bundle=B] [doubt=probation|unconfirmed] [error=TEXT] [failing=true]
+/// save ATTEMPT W/S SEQUENCE [bundle=B] [doubt=probation|unconfirmed] [left_by=failure|stop] [error=TEXT] [failing=true]
 fn save(arguments: &Arguments<'_>) -> Parsed<Envelope> {
     let worker = names::session_ref(arguments.word(1)?)?.worker;
     let mut extensions = match arguments.text("doubt") {
@@ -88,6 +88,10 @@ fn save(arguments: &Arguments<'_>) -> Parsed<Envelope> {
         Some("unconfirmed") => Extensions::default().with(SaveCheckpoint::DOUBT, &Doubt::Unconfirmed),
         Some(_) => return Err("expected doubt=probation or doubt=unconfirmed".into()),
     };
+    if let Some(left_by) = arguments.text("left_by") {
+        let left_by = if left_by == "failure" { LeftBy::Failure } else { LeftBy::SuccessOrStop };
+        extensions = extensions.with(SaveCheckpoint::LEFT_BY, &left_by);
+    }
     if arguments.text("failing").is_some() {
         extensions = extensions.with(SaveCheckpoint::FAILING, &());
     }
@@ -208,7 +212,7 @@ pub(super) fn query(state: &State, arguments: &Arguments<'_>) -> Parsed<Option<S
         }
         "checkpoints" => {
             let job = names::job(arguments.word(0)?)?;
-            let kept = list(state.checkpoints(job).iter().map(|saved| name(&saved.digest)));
+            let kept = list(state.newest_and_previous_checkpoint(job).iter().map(|saved| name(&saved.digest)));
             let unconfirmed =
                 state.unconfirmed_checkpoint(job).map(|left| format!(", unconfirmed {}", name(&left.digest)));
             let error = state.checkpoint_error(job).map(|error| format!(", error: {error}"));

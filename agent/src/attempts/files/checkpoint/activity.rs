@@ -2,8 +2,7 @@
 //! callers pass in the entries and the time.
 //!
 //! - A file is *unfinished* while it is open for writing. Once it has been open for long, it counts as a *log*. SQLite's
-//!   files count as logs at once.
-//! - A file *overwrites* a save if it is shorter than the closed file that had its name before.
+//!   files and the journals of other databases count as logs at once.
 //! - A change *disturbs* the quiet, unless it is a write to an open file, or a closed file only grows.
 
 use std::{collections::BTreeMap, time::Duration};
@@ -46,6 +45,8 @@ pub struct Activity {
     disturbed_at: BootTime,
     /// The last time at which anything but a log had changed, or a file was unfinished.
     pub changed_at: BootTime,
+    /// The last time at which any file was open for writing.
+    pub open_at: Option<BootTime>,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -53,7 +54,6 @@ struct History {
     entry: Entry,
     open_since: Option<BootTime>,
     is_log: bool,
-    overwrites: bool,
     /// Whether the job appends to the file without keeping it open.
     is_growing: bool,
     changed_at: BootTime,
@@ -63,11 +63,12 @@ impl Activity {
     pub fn observe(&mut self, entries: impl IntoIterator<Item = (String, Entry)>, now: BootTime) {
         let mut previous = std::mem::take(&mut self.entries);
         for (path, entry) in entries {
-            let same_name = previous.remove(&path);
-            let old = same_name.filter(|old| old.entry.inode == entry.inode);
-            let overwrites = same_name.is_some_and(|old| old.is_overwritten_by(&entry));
-            let new = History { overwrites, ..History::after(old, entry, now) };
+            let old = previous.remove(&path).filter(|old| old.entry.inode == entry.inode);
+            let new = History::after(old, entry, now);
             self.entries.insert(path, new);
+            if entry.is_open {
+                self.open_at = Some(now);
+            }
             if entry.role == Role::Journal {
                 continue;
             }
@@ -98,21 +99,6 @@ impl Activity {
     /// The path of a file that is open for writing, if there is one.
     pub fn open_file(&self) -> Option<&str> {
         self.entries.iter().find(|(_, history)| history.entry.is_open).map(|(path, _)| path.as_str())
-    }
-
-    /// Whether any of the files with these inodes overwrites a save.
-    pub fn overwrites_any(&self, inodes: &[u64]) -> bool {
-        self.entries.values().any(|history| history.overwrites && inodes.contains(&history.entry.inode))
-    }
-
-    /// The paths of the files that are open for writing, apart from SQLite's.
-    pub fn open_files(&self) -> impl Iterator<Item = &String> {
-        let open = self.entries.iter().filter(|(_, history)| history.entry.is_open);
-        open.filter(|(_, history)| history.entry.role == Role::Unknown).map(|(path, _)| path)
-    }
-
-    pub fn has(&self, path: &str) -> bool {
-        self.entries.contains_key(path)
     }
 
     /// The inodes of the logs.
@@ -151,12 +137,7 @@ impl History {
         let has_grown = changed.is_some_and(|old| !old.entry.is_open && !entry.is_open && entry.size > old.entry.size);
         let is_growing = has_grown || unchanged.is_some_and(|old| old.is_growing);
         let changed_at = unchanged.map_or(now, |old| old.changed_at);
-        Self { entry, open_since, is_log, overwrites: false, is_growing, changed_at }
-    }
-
-    fn is_overwritten_by(&self, entry: &Entry) -> bool {
-        let is_same_write = self.entry.is_open || !self.differs_from(entry);
-        if is_same_write { self.overwrites } else { entry.size < self.entry.size }
+        Self { entry, open_since, is_log, is_growing, changed_at }
     }
 
     fn differs_from(&self, entry: &Entry) -> bool {
@@ -214,24 +195,6 @@ pub mod tests {
         assert!(is_unfinished_after(closed(100, 0), open(100, 0)));
         assert!(is_unfinished_after(open(100, 0), Entry { inode: 2, ..open(100, 0) }));
         assert!(is_unfinished_after(open(20, 1), open(100, 2)));
-    }
-
-    #[test]
-    fn a_file_overwrites_a_save_if_it_has_cut_a_closed_one_short() {
-        let replacement = Entry { inode: 2, ..open(1, 1) };
-        for (entries, overwrites) in [
-            (&[open(5, 0)][..], false),
-            (&[closed(5, 0), open(6, 1)], false),
-            (&[open(5, 0), replacement], false),
-            (&[closed(5, 0), replacement], true),
-            (&[closed(5, 0), closed(1, 1)], true),
-            (&[closed(5, 0), open(1, 1), closed(9, 2), closed(9, 2)], true),
-            (&[closed(5, 0), closed(4, 1), open(6, 2)], false),
-        ] {
-            let inspections: Vec<_> = (0..).zip(entries.iter().copied()).collect();
-            assert_eq!(after(&inspections).overwrites_any(&[1, 2]), overwrites, "{entries:?}");
-            assert!(!after(&inspections).overwrites_any(&[3]));
-        }
     }
 
     #[test]

@@ -107,7 +107,11 @@ impl<'a> Capture<'a> {
                 match self.target.pack(&opened, file, &|entry| self.copy_of(entry)) {
                     Ok(packed) => {
                         let bundle = Some(packed);
-                        return Ok(Content { bundle, instant: Some(instant), ..self.directories.describe(&opened) });
+                        return Ok(Content {
+                            bundle,
+                            instant: Some(instant),
+                            ..self.directories.describe(&opened, &self.activity)
+                        });
                     }
                     Err(Error::Changed(_)) => {}
                     Err(error) => return Err(self.directories.classify(&error)),
@@ -277,8 +281,7 @@ impl<'a> Capture<'a> {
 
     fn instant(&self) -> Instant {
         let at = BootTime::now();
-        let was_quiet = schedule::is_quiet(&self.activity, at);
-        Instant { at, was_quiet, had_open_files: self.activity.open_file().is_some() }
+        Instant { at, was_quiet: schedule::is_quiet(&self.activity, at) }
     }
 
     /// Returns false if the watchdog has closed the connection: the job is ending, or the watchdog is of release 0.7.0.

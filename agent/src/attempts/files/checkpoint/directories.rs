@@ -1,6 +1,7 @@
 //! A job's checkpoint directories, as the [helper](super::task) sees them. All functions block.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File},
     io,
     path::{Component, Path, PathBuf},
@@ -11,7 +12,7 @@ use std::{
 use hodei_bundle::{Error, OpenedDir, OpenedEntry, Selection, is_open_for_writing};
 
 use super::{
-    activity::{Entry, Role},
+    activity::{Activity, Entry, Role},
     task::{Content, Processes, SaveError},
 };
 use crate::{
@@ -20,8 +21,8 @@ use crate::{
         task::{classify_error, folder, truncated},
     },
     host::{
+        database::{is_database, is_journal},
         job_dir,
-        sqlite::{is_database, is_journal},
     },
 };
 
@@ -105,22 +106,27 @@ impl Directories {
 
     /// The entries as they are now, by the paths that the job knows.
     pub fn list(&self, opened: &OpenedDir, processes: Processes) -> Result<Vec<(String, Entry)>, SaveError> {
+        let mut open = BTreeSet::new();
+        for entry in opened.entries().filter(|_| processes == Processes::Running) {
+            if let Some(file) = entry.file()
+                && self.is_open(entry.path, file)?
+            {
+                open.insert(entry.path);
+            }
+        }
+
         let describe = |opened: OpenedEntry<'_>| {
-            let open_file = match opened.file() {
-                Some(file) if processes == Processes::Running && self.is_open(opened.path, file)? => Some(file),
-                _ => None,
-            };
-            let role = match open_file {
-                _ if opened.file().is_some() && is_journal(opened.path) => Role::Journal,
-                Some(file) if is_database(file) => Role::Database,
+            let is_open = open.contains(opened.path);
+            let role = match opened.file() {
+                Some(_) if is_journal(opened.path, |database| open.contains(database)) => Role::Journal,
+                Some(file) if is_open && is_database(file) => Role::Database,
                 _ => Role::Unknown,
             };
 
-            let is_open = open_file.is_some();
             let entry = Entry { inode: opened.inode(), size: opened.size(), ctime: opened.changed_at(), is_open, role };
-            Ok((self.name_of(opened.path), entry))
+            (self.name_of(opened.path), entry)
         };
-        opened.entries().map(describe).collect()
+        Ok(opened.entries().map(describe).collect())
     }
 
     /// Like [`Self::list`], but a file that is closed within a moment does not count as open. So a program that writes
@@ -151,12 +157,15 @@ impl Directories {
         })
     }
 
-    pub fn describe(&self, opened: &OpenedDir) -> Content {
+    /// `activity` must include the observation of `opened`.
+    pub fn describe(&self, opened: &OpenedDir, activity: &Activity) -> Content {
+        // A write to mapped memory may change no timestamp, so each sight of an open file counts as a change.
+        let open_at = activity.open_at.map_or_default(|at| format!(" {}", at.0.as_nanos()));
         let selection = opened.selection();
         let dangling_links = Selection::dangling_links(slice::from_ref(selection));
         let dangling_link = dangling_links.iter().find(|link| !self.leaves_job_directory(link));
         Content {
-            fingerprint: opened.fingerprint().to_string(),
+            fingerprint: format!("{}{open_at}", opened.fingerprint()),
             files: selection.files(),
             bytes: selection.bytes(),
             dangling_link: dangling_link.map(|link| truncated(self.name_of(link))),

@@ -3,7 +3,7 @@
 use std::{fs::File, sync::Arc, time::Duration};
 
 use hodei_bundle::{MAX_WHOLE_UNPACKED, parts::MAX_WHOLE_BYTES};
-use hodei_proto::v1::{Bundle, CheckpointKind, SaveCheckpointRequest};
+use hodei_proto::v1::{Bundle, CheckpointKind, CheckpointOrigin, SaveCheckpointRequest};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 use tonic::Status;
@@ -48,8 +48,6 @@ pub(super) struct PackedCheckpoint {
     pub fingerprint: Fingerprint,
     /// `None` if the job had ended.
     pub instant: Option<Instant>,
-    /// The [open files](Activity::open_files) when the capture began.
-    pub open_files: Vec<String>,
     payload: Payload,
 }
 
@@ -70,7 +68,7 @@ impl PackedCheckpoint {
             (Some(Packed::Parts(offset)), Some(transfer)) => Payload::Parts(transfer, Portion::read(file, offset)?),
             _ => return Err(SaveError::Busy("the job has removed its files".to_owned())),
         };
-        Ok(Self { fingerprint, instant, open_files: Vec::new(), payload })
+        Ok(Self { fingerprint, instant, payload })
     }
 }
 
@@ -93,11 +91,8 @@ impl Uploader {
         inspected_bytes: u64,
     ) -> Result<PackedCheckpoint, SaveError> {
         let copied_bytes: u64 = activity.changing(BootTime::now()).map(|entry| entry.size).sum();
-        let open_files = activity.open_files().cloned().collect();
-
         let capture = move |target| Action::Capture(target, activity.clone(), demand);
-        let packed = self.run(&capture, pause, (inspected_bytes, copied_bytes), Purpose::PeriodicCheckpoint).await?;
-        Ok(PackedCheckpoint { open_files, ..packed })
+        self.run(&capture, pause, (inspected_bytes, copied_bytes), Purpose::PeriodicCheckpoint).await
     }
 
     /// Packs until all new parts that are not uploaded yet fit into this machine. Only that last packing determines the
@@ -169,9 +164,11 @@ impl Uploader {
         &self,
         packed: &PackedCheckpoint,
         kind: CheckpointKind,
-        purpose: Purpose,
+        origin: CheckpointOrigin,
     ) -> Result<(), TransferError> {
-        let mut request = SaveCheckpointRequest { kind: kind.into(), ..self.new_request() };
+        let purpose =
+            if origin == CheckpointOrigin::Running { Purpose::PeriodicCheckpoint } else { Purpose::FinalCheckpoint };
+        let mut request = SaveCheckpointRequest { kind: kind.into(), origin: origin.into(), ..self.new_request() };
         let mut tries = self.files.nodes.retry_state(&self.attempt).with_purpose(purpose);
         loop {
             let uploaded = match &packed.payload {

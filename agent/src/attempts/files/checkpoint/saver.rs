@@ -11,7 +11,7 @@
 
 use std::{future::pending, path::Path, sync::Arc, time::Duration};
 
-use hodei_proto::{ROUND_ENDED, v1::CheckpointKind};
+use hodei_proto::v1::{CheckpointKind, CheckpointOrigin};
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
@@ -26,14 +26,14 @@ use super::{
 use crate::{
     attempts::{
         attempt::Attempt,
-        files::{Files, TransferError, nodes::Purpose, task::truncated},
+        files::{Files, TransferError, task::truncated},
     },
     host::{clock::BootTime, shortage::ShortageRetry},
     process::terminal::interactive,
     store::checkpoint::{CheckpointDir, FinalContent, Fingerprint},
     watchdog::{
         handle::{JobStatus, OrderSender},
-        wire::{Cause, JobEnd, LastSave, Order},
+        wire::{JobEnd, Order},
     },
 };
 
@@ -47,8 +47,6 @@ const CONFIRMATION_DELAY: Duration = Duration::from_secs(10);
 /// How many inodes of logs fit into an order.
 const MAX_LOGS: usize = 512;
 const HOW_TO_RESUME: &str = "; `job retry --resume unconfirmed` continues from it";
-/// Shells report the signal that has killed a command as an exit code above this one.
-const MAX_OWN_EXIT_CODE: i32 = 128;
 
 /// Dropping it cancels the saves in progress.
 pub struct Saver {
@@ -67,12 +65,6 @@ pub struct Saver {
     /// With the time since which the job has had this content.
     captured: Option<(PackedCheckpoint, BootTime)>,
     uploading: Option<AbortOnDropHandle<Result<Fingerprint, SaveError>>>,
-    /// The files that the last uploaded checkpoint has copied while they were open.
-    copied_open: Vec<String>,
-    /// Whether the job has ended without a sign that any of its writers was killed.
-    has_ended_orderly: bool,
-    /// See [`JobEnd::terminated_files`]. Empty unless the cluster can fall back.
-    terminated_files: Vec<u64>,
     /// Whether the stop needs no further checkpoint.
     is_ready_to_stop: bool,
     /// The logs that the watchdog knows.
@@ -117,9 +109,6 @@ impl Saver {
             capturing: None,
             captured: None,
             uploading: None,
-            copied_open: Vec::new(),
-            has_ended_orderly: false,
-            terminated_files: Vec::new(),
             is_ready_to_stop: false,
             sent_logs: Vec::new(),
             has_warned: false,
@@ -301,12 +290,9 @@ impl Saver {
             return;
         };
 
-        self.copied_open.clone_from(&packed.open_files);
         let uploader = self.uploader.clone();
         let upload = async move {
-            let had_open_files = packed.instant.is_some_and(|instant| instant.had_open_files);
-            let kind = if had_open_files { CheckpointKind::OnProbation } else { CheckpointKind::Closed };
-            uploader.store(&packed, kind, Purpose::PeriodicCheckpoint).await?;
+            uploader.store(&packed, CheckpointKind::Closed, CheckpointOrigin::Running).await?;
             Ok(packed.fingerprint)
         };
         self.uploading = Some(AbortOnDropHandle::new(tokio::spawn(upload.in_current_span())));
@@ -341,12 +327,8 @@ impl Saver {
     /// Decides how far the job's final content counts. `end` is `None` if the watchdog has died. Returns the record with
     /// which the next agent process could [finish](Self::finish).
     pub fn job_ended(&mut self, end: Option<&JobEnd>) -> CheckpointDir {
-        self.health.is_ending_well = end.is_some_and(|end| !is_failure(end));
-        self.dir.final_content = end.map_or(FinalContent::Unconfirmed, FinalContent::after);
-        self.has_ended_orderly = end.is_some_and(is_orderly);
-        if let Some(end) = end.filter(|_| self.health.is_ending_well && self.dir.keeps_unconfirmed) {
-            self.terminated_files.clone_from(&end.terminated_files);
-        }
+        self.dir.record_end(end);
+        self.health.is_ending_well = !self.dir.has_failed;
         self.dir.clone()
     }
 
@@ -378,23 +360,20 @@ impl Saver {
     }
 
     async fn save_final_content(&mut self) -> Result<(), SaveError> {
-        let had_open_files = self.activity.open_file().is_some();
         let (content, activity) = self.uploader.helper.inspect(Processes::Absent, self.activity.clone()).await?;
         if !self.should_save(&content) {
             return Ok(());
         }
 
         // Content that the job has survived counts as if a checkpoint had been due then.
-        let was_survived = self.health.has_survived(activity.changed_at);
-        let kind = match &self.dir.final_content {
-            FinalContent::Complete => CheckpointKind::Closed,
-            FinalContent::Inspected(fingerprint) if *fingerprint == content.fingerprint => CheckpointKind::Closed,
-            _ if self.has_ended_orderly && self.is_last_checkpoint_outdated(&activity) => CheckpointKind::Closed,
-            _ if was_survived && !had_open_files => CheckpointKind::Closed,
-            FinalContent::OnProbation => CheckpointKind::OnProbation,
-            _ if was_survived || self.has_cut_only_new_files(&activity) => CheckpointKind::OnProbation,
-            _ => CheckpointKind::Unconfirmed,
+        let counts = match &self.dir.final_content {
+            _ if self.health.has_survived(activity.changed_at) => true,
+            FinalContent::Complete => true,
+            FinalContent::Inspected(fingerprint) => *fingerprint == content.fingerprint,
+            FinalContent::Unconfirmed => false,
         };
+        let kind = if counts { CheckpointKind::Closed } else { CheckpointKind::Unconfirmed };
+        let origin = if self.dir.has_failed { CheckpointOrigin::Failure } else { CheckpointOrigin::End };
 
         let doubt = format!("the last changes of {} may be incomplete", self.dir.name());
         if kind == CheckpointKind::Unconfirmed && !self.dir.keeps_unconfirmed {
@@ -403,12 +382,12 @@ impl Saver {
         }
 
         let mut packed = self.uploader.pack(content.bytes).await?;
-        let mut stored = self.uploader.store(&packed, kind, Purpose::FinalCheckpoint).await;
+        let mut stored = self.uploader.store(&packed, kind, origin).await;
         if stored == Err(TransferError::PartsLost) {
             // No later save follows, so pack the lost parts at once.
             drop(packed);
             packed = self.uploader.pack(content.bytes).await?;
-            stored = self.uploader.store(&packed, kind, Purpose::FinalCheckpoint).await;
+            stored = self.uploader.store(&packed, kind, origin).await;
         }
         stored?;
 
@@ -422,19 +401,6 @@ impl Saver {
         Ok(())
     }
 
-    /// Whether the last checkpoint has half of a file that only looked like a log: the job has since closed it while it
-    /// ran, or deleted it. Tools such as `make` would take that half for a result. `left` describes the final content.
-    fn is_last_checkpoint_outdated(&self, left: &Activity) -> bool {
-        let is_still_open = |path: &String| self.activity.open_files().any(|open| open == path);
-        self.copied_open.iter().any(|path| !left.has(path) || !is_still_open(path))
-    }
-
-    /// Whether SIGTERM has interrupted unfinished files, but has destroyed no save. Such a file may be a step's output or
-    /// a young database as well as half a save, and the next attempt will show which.
-    fn has_cut_only_new_files(&self, left: &Activity) -> bool {
-        !self.terminated_files.is_empty() && !left.overwrites_any(&self.terminated_files)
-    }
-
     fn warn_once(&mut self, message: &str) {
         if !std::mem::replace(&mut self.has_warned, true) {
             self.uploader.attempt.remark(&format!("warning: {message}"));
@@ -444,19 +410,4 @@ impl Saver {
 
 async fn join<T>(task: AbortOnDropHandle<Result<T, SaveError>>) -> Result<T, SaveError> {
     task.await.unwrap_or_else(|error| Err(TransferError::Transient(error.to_string()).into()))
-}
-
-/// Whether a writer may have died in the seconds before this end.
-fn is_failure(end: &JobEnd) -> bool {
-    // Another rank may have failed, and taken this rank's writer with it.
-    let has_round_ended = matches!(&end.cause, Cause::Cancelled(reason) if reason == ROUND_ENDED);
-    let was_stopped = !matches!(end.cause, Cause::Exited | Cause::LeaseLost) && !has_round_ended;
-    end.out_of_memory || !(was_stopped || end.status().success())
-}
-
-/// Whether the job has exited or was stopped, and no writer is known to have been killed.
-fn is_orderly(end: &JobEnd) -> bool {
-    let has_exited = end.status().code().is_some_and(|code| code <= MAX_OWN_EXIT_CODE);
-    let has_writers_intact = matches!(end.last_save, LastSave::Unknown | LastSave::NotRequested) && !end.out_of_memory;
-    has_writers_intact && (has_exited || !is_failure(end))
 }

@@ -107,7 +107,6 @@ pub(super) struct Content {
 pub(super) struct Instant {
     pub at: BootTime,
     pub was_quiet: bool,
-    pub had_open_files: bool,
 }
 
 /// Why content cannot be saved. The message is shown to the job's owner.
@@ -188,7 +187,7 @@ impl Task {
             Action::Pack(target) => {
                 let opened = directories.open()?;
                 let packed = target.pack(&opened, file, &|_| None).map_err(|error| directories.classify(&error))?;
-                Ok(Content { bundle: Some(packed), ..directories.describe(&opened) })
+                Ok(Content { bundle: Some(packed), ..directories.describe(&opened, &Activity::default()) })
             }
             Action::Capture(target, activity, demand) => {
                 Capture::new(&directories, &self.private, activity, demand, target, pause).pack(file)
@@ -237,7 +236,7 @@ fn inspect(
     let mut out = BufWriter::new(file);
     serde_json::to_writer(&mut out, &activity).map_err(io::Error::from)?;
     out.flush()?;
-    Ok(directories.describe(&opened))
+    Ok(directories.describe(&opened, &activity))
 }
 
 /// Fails like a full disk before the disk is really full, so that the job can still write.

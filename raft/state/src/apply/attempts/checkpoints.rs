@@ -8,7 +8,8 @@ use crate::{
         agent,
         array::TaskState,
         checkpoint::{
-            Checkpoint, CheckpointOptions, Checkpoints, Doubt, MAX_LOSS_RESETS, PROBATION_LEVEL, Resume, TRIAL_MS,
+            Checkpoint, CheckpointOptions, Checkpoints, Doubt, MAX_LOSS_RESETS, NO_FALLBACK_LEVEL, PROBATION_LEVEL,
+            Resume, TRIAL_MS,
         },
         files::{Bundle, unknown_bundle},
         ids::JobId,
@@ -46,6 +47,7 @@ impl State {
         };
 
         let doubt = save.extensions.get(SaveCheckpoint::DOUBT)?;
+        let left_by = save.extensions.get(SaveCheckpoint::LEFT_BY)?;
         let is_failing = save.error.is_some() && save.extensions.has(SaveCheckpoint::FAILING);
         let is_on_trial = self.elapsed_ms(attempt) < TRIAL_MS;
 
@@ -68,7 +70,12 @@ impl State {
             if doubt == Some(Doubt::Unconfirmed) && !crate::armed!("bug::unconfirmed-restored") {
                 row.extensions.set(Checkpoints::UNCONFIRMED, &new);
             } else {
-                row.record(new, doubt.is_some(), is_on_trial, |old| self.is_checkpoint_lost(old));
+                let is_lost = |old: &Checkpoint| self.is_checkpoint_lost(old);
+                if self.feature_level() >= NO_FALLBACK_LEVEL {
+                    row.push(new, left_by, is_lost);
+                } else {
+                    row.record(new, doubt.is_some(), is_on_trial, is_lost);
+                }
                 if !is_on_trial && self.feature_level() >= PROBATION_LEVEL {
                     self.reset_lost_machines(id.job, &mut row);
                 }
@@ -114,6 +121,9 @@ impl State {
     /// Judges the checkpoint from which an ending attempt has resumed. Returns whether the job has fallen back to an
     /// earlier one, and must be requeued without using a retry. For a gang, `attempt` is the one that ended the round.
     pub(in crate::apply) fn review_probation(&mut self, attempt: &Attempt, end: &TrialEnd<'_>) -> bool {
+        if self.feature_level() >= NO_FALLBACK_LEVEL {
+            return false;
+        }
         let Some(key) = self.checkpoint_key(attempt.id.job) else { return false };
         let Some(old) = self.checkpoints.get(&key) else { return false };
         let mut row = old.clone();
@@ -165,9 +175,16 @@ impl State {
             let position = self.array(id).and_then(|array| array.position(number));
             position.is_some_and(|position| self.task_state(id, position) == TaskState::Succeeded)
         };
+        let row_of_retry = |row: &Checkpoints| {
+            if self.feature_level() >= NO_FALLBACK_LEVEL {
+                row.for_retry(resume, |old| self.is_checkpoint_lost(old))
+            } else {
+                row.inherited(resume)
+            }
+        };
         let inherited: Vec<_> = self
             .checkpoint_rows(original)
-            .map(|(number, row)| (number, row.inherited(resume)))
+            .map(|(number, row)| (number, row_of_retry(row)))
             .filter(|(number, row)| !row.kept.is_empty() && !is_skipped(*number))
             .collect();
 

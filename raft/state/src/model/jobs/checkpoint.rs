@@ -9,9 +9,10 @@
 //! under their array, because retention may remove a task's job before the array is retried. A gang has only the row of
 //! rank 0. Checkpoints are deleted with their job or array, and are not archived.
 //!
-//! A checkpoint of which the agent is not sure is on [`probation`]. What a crash leaves is *unconfirmed*: it is kept
-//! beside the checkpoints, and restored only on request.
+//! An attempt resumes from the newest checkpoint. A user can go back to the [`previous`] one. What a crash leaves is
+//! *unconfirmed*: it is kept beside the checkpoints, and restored only on request. Level 8 has [`probation`] instead.
 
+mod previous;
 mod probation;
 
 use serde::{Deserialize, Serialize};
@@ -32,6 +33,8 @@ use crate::{
 pub const CHECKPOINT_LEVEL: u32 = 7;
 /// The feature level that introduces several directories, probation, unconfirmed checkpoints and staged stops.
 pub const PROBATION_LEVEL: u32 = 8;
+/// The feature level from which the cluster never goes back to an earlier checkpoint by itself.
+pub const NO_FALLBACK_LEVEL: u32 = 9;
 /// The directory of a checkpoint that has the job's whole directory.
 pub const WHOLE_DIRECTORY: &str = ".";
 /// How long an agent may take to stop a job with checkpoints, besides two grace periods.
@@ -144,6 +147,13 @@ pub enum Doubt {
     Unconfirmed,
 }
 
+/// How an attempt has ended that left a checkpoint as its final content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LeftBy {
+    SuccessOrStop,
+    Failure,
+}
+
 /// The row with the checkpoints of a job or a task.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Checkpoints {
@@ -168,13 +178,16 @@ row_fields!(Checkpoints {
     5, level 8, pub(crate) LOSS_RESETS: u32 => loss_resets;
     /// The `error` has lasted for a whole interval.
     6, level 8, pub(crate) FAILING: ();
+    /// What `kept` had before the first failure that left a checkpoint. Never empty.
+    7, level 9, BEFORE_FAILURE: Vec<Checkpoint> => before_failure;
 });
 
 impl Checkpoints {
     /// The bundles that the row keeps.
     pub(crate) fn digests(&self) -> Vec<Digest> {
         let mut digests = Vec::new();
-        for checkpoint in self.history().into_iter().chain(self.suspect()).chain(self.unconfirmed()) {
+        let resumable = self.history().into_iter().chain(self.before_failure().unwrap_or_default());
+        for checkpoint in resumable.chain(self.suspect()).chain(self.unconfirmed()) {
             if !digests.contains(&checkpoint.digest) {
                 digests.push(checkpoint.digest);
             }
@@ -186,7 +199,7 @@ impl Checkpoints {
     pub(crate) fn offers(&self, resume: Resume) -> bool {
         match resume {
             Resume::Newest | Resume::None => true,
-            Resume::Previous => self.kept.len() > 1,
+            Resume::Previous => self.previous().is_some(),
             Resume::Unconfirmed => self.unconfirmed().is_some(),
         }
     }

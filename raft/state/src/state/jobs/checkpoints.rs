@@ -2,7 +2,7 @@
 
 use crate::model::{
     array::task_id,
-    checkpoint::{Checkpoint, CheckpointOptions, Checkpoints, Resume},
+    checkpoint::{Checkpoint, CheckpointOptions, Checkpoints, NO_FALLBACK_LEVEL, Resume},
     files::Bundle,
     ids::{AttemptRef, JobId},
     job::Attempt,
@@ -39,6 +39,12 @@ impl State {
         self.checkpoint_row(job).map_or_default(|row| row.kept.clone())
     }
 
+    /// The checkpoints from which a retry resumes with [`Resume::Newest`] and with [`Resume::Previous`].
+    pub fn newest_and_previous_checkpoint(&self, job: JobId) -> Vec<Checkpoint> {
+        self.checkpoint_row(job)
+            .map_or_default(|row| row.kept.first().copied().into_iter().chain(row.previous()).collect())
+    }
+
     /// What the last crash of a job, a task or a gang has left.
     pub fn unconfirmed_checkpoint(&self, job: JobId) -> Option<Checkpoint> {
         self.checkpoint_row(job)?.unconfirmed()
@@ -46,7 +52,8 @@ impl State {
 
     /// Whether a job has fallen back from a checkpoint on probation, and no attempt has shown yet if that has helped.
     pub fn has_fallen_back(&self, job: JobId) -> bool {
-        self.checkpoint_row(job).is_some_and(|row| row.suspect().is_some_and(|suspect| !row.kept.contains(&suspect)))
+        let is_set_aside = |row: &Checkpoints| row.suspect().is_some_and(|suspect| !row.kept.contains(&suspect));
+        self.feature_level() < NO_FALLBACK_LEVEL && self.checkpoint_row(job).is_some_and(is_set_aside)
     }
 
     fn checkpoint_row(&self, job: JobId) -> Option<&Checkpoints> {

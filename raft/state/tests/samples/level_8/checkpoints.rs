@@ -16,7 +16,7 @@ use crate::samples::{ADMIN, History, NEXT, NODE};
 
 const JOB: JobId = JobId(0x8e0);
 
-pub(super) fn add(history: &mut History) {
+pub(in crate::samples) fn submit(history: &mut History) {
     let retry = Retry { failure: 1, ..Retry::default() };
     let spec = JobSpec { lost_after_ms: 120_000, retry, body: Body::Inline(vec![1]), ..JobSpec::default() };
     let submission = Submission {
@@ -26,6 +26,10 @@ pub(super) fn add(history: &mut History) {
         ..Submission::default()
     };
     history.push(ADMIN, submission.into_command());
+}
+
+pub(super) fn add(history: &mut History) {
+    submit(history);
 
     let first = assign(history, 1);
     let doubt = |doubt| Extensions::default().with(SaveCheckpoint::DOUBT, &doubt);
@@ -50,12 +54,17 @@ pub(super) fn add(history: &mut History) {
     history.push(ADMIN, Command::StartJob(Box::new(start)));
 }
 
-fn assign(history: &mut History, attempt: u32) -> AttemptRef {
+pub(in crate::samples) fn assign(history: &mut History, attempt: u32) -> AttemptRef {
     let assign = Command::Assign { job: JOB, attempt, on: NEXT, heartbeat: 1, choice: Choice::default() };
     AttemptRef { job: JOB, attempt, fence: history.push(NODE, assign) }
 }
 
-fn save(history: &mut History, attempt: AttemptRef, number: u8, extensions: Extensions<SaveCheckpoint>) {
+pub(in crate::samples) fn save(
+    history: &mut History,
+    attempt: AttemptRef,
+    number: u8,
+    extensions: Extensions<SaveCheckpoint>,
+) {
     let digest = [0x80 + number; 32];
     let info = BundleInfo { digest, size: 900, unpacked: 1_000, files: 2 };
     history.push(NODE, Command::AddBundle { info, holders: vec![1], extensions: Extensions::default() });

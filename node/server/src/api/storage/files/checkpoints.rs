@@ -1,9 +1,9 @@
 //! `SaveCheckpoint`: an agent's report of a checkpoint.
 
 use hodei_api_types::convert::{files, from_proto};
-use hodei_proto::v1::{CheckpointKind, SaveCheckpointRequest, SaveCheckpointResponse};
+use hodei_proto::v1::{CheckpointKind, CheckpointOrigin, SaveCheckpointRequest, SaveCheckpointResponse};
 use hodei_state::{
-    checkpoint::{Doubt, PROBATION_LEVEL},
+    checkpoint::{Doubt, LeftBy, NO_FALLBACK_LEVEL, PROBATION_LEVEL},
     command::{Command, SaveCheckpoint},
     extensions::Extensions,
     ids::Caller,
@@ -47,7 +47,17 @@ impl Files {
 
     /// The fields of the request that the cluster's feature level can store.
     fn details(&self, request: &SaveCheckpointRequest) -> Result<Extensions<SaveCheckpoint>, Status> {
+        let level = self.handle.inspect(hodei_state::State::feature_level);
+        let left_by = match request.origin() {
+            CheckpointOrigin::Running => None,
+            CheckpointOrigin::End => Some(LeftBy::SuccessOrStop),
+            CheckpointOrigin::Failure => Some(LeftBy::Failure),
+        };
         let doubt = match CheckpointKind::try_from(request.kind) {
+            // Until the upgrade is finalized, only probation keeps the checkpoint from before a failure.
+            Ok(CheckpointKind::Closed) if level < NO_FALLBACK_LEVEL && left_by == Some(LeftBy::Failure) => {
+                Some(Doubt::OnProbation)
+            }
             Ok(CheckpointKind::Closed) => None,
             Ok(CheckpointKind::OnProbation) => Some(Doubt::OnProbation),
             Ok(CheckpointKind::Unconfirmed) => Some(Doubt::Unconfirmed),
@@ -56,12 +66,15 @@ impl Files {
 
         // Unconfirmed content must never pass for a checkpoint. An agent sends it only if the cluster has the level.
         let mut details = Extensions::default();
-        let has_level = self.handle.inspect(|state| state.feature_level() >= PROBATION_LEVEL);
+        let has_level = level >= PROBATION_LEVEL;
         if let Some(doubt) = doubt.filter(|doubt| has_level || *doubt == Doubt::Unconfirmed) {
             details = details.with(SaveCheckpoint::DOUBT, &doubt);
         }
         if request.is_failing && has_level {
             details = details.with(SaveCheckpoint::FAILING, &());
+        }
+        if let Some(left_by) = left_by.filter(|_| level >= NO_FALLBACK_LEVEL) {
+            details = details.with(SaveCheckpoint::LEFT_BY, &left_by);
         }
         Ok(details)
     }

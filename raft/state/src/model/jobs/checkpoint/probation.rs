@@ -1,4 +1,5 @@
-//! Falls back to an earlier checkpoint if one on probation seems to be broken.
+//! Falls back to an earlier checkpoint if one on probation seems to be broken. Only log entries below
+//! [`NO_FALLBACK_LEVEL`](super::NO_FALLBACK_LEVEL) do that.
 //!
 //! The agent cannot tell whether a file that was open is usable, or whether a launcher has hidden a killed writer. But
 //! the next attempt can: it fails while it loads the checkpoint.
@@ -93,6 +94,13 @@ impl Checkpoints {
     pub(crate) fn release_suspect(&mut self) {
         self.extensions.remove(Self::SUSPECT);
         self.set_history(&self.history(), &self.on_probation().unwrap_or_default(), None);
+    }
+
+    /// Makes the checkpoints ordinary ones, and releases those that only a fallback would need.
+    pub(super) fn end_probation(&mut self) {
+        self.extensions.remove(Self::PINNED);
+        self.extensions.remove(Self::ON_PROBATION);
+        self.extensions.remove(Self::SUSPECT);
     }
 
     pub(crate) fn has_save_by(&self, writer: Writer) -> bool {
