@@ -38,7 +38,9 @@ async fn first_bundle(client: &Client, job: &str, inputs: bool) -> hodei_proto::
 async fn a_team_shares_its_jobs_until_a_member_is_removed() {
     let mut cluster = Cluster::one().await;
     cluster.agent(&[0], &[]).await;
-    let (admin, ana, bob) = (cluster.cli(), cluster.enroll_user("ana").await, cluster.enroll_user("bob").await);
+    let admin = cluster.cli();
+    let ana = cluster.enroll_user("ana").await;
+    let bob = cluster.enroll_user("bob").await;
     admin.ok(&["team", "put", "web", "--member", "ana", "--member", "bob"]).await;
     let submit = ["-o", "quiet", "job", "submit", "--name", "serve"];
     let job = ana.ok(&[&submit[..], &["--team", "web", "--", "sh", "-c", "echo ready; sleep 600"]].concat()).await;

@@ -19,7 +19,9 @@ pub async fn assert_refused(user: &Cli, args: &[&str], why: &str) {
 async fn a_user_gets_neither_the_secret_nor_the_work_of_another() {
     let mut cluster = Cluster::one().await;
     cluster.agent(&[0], &[]).await;
-    let (admin, ana, bob) = (cluster.cli(), cluster.enroll_user("ana").await, cluster.enroll_user("bob").await);
+    let admin = cluster.cli();
+    let ana = cluster.enroll_user("ana").await;
+    let bob = cluster.enroll_user("bob").await;
     admin.ok(&["cluster", "set", "--rights", "owners"]).await;
     admin.ok(&["team", "put", "web", "--member", "ana", "--member", "bob"]).await;
     admin.run_with_input(&["secret", "put", "db", "--for", "Ana"], Some("hunter2")).await.expect(0);
