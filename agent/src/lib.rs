@@ -23,7 +23,7 @@
 //! **What ends a job.**
 //!
 //! - Its main process exits.
-//! - Its [`watchdog`], a separate process, kills it: when its timeout passes, when its lease expires, on an order of
+//! - Its [`watchdog`], a separate process, kills it: when its timeout passes, when its lease is lost, on an order of
 //!   the agent, or when the watchdog gets SIGTERM.
 //! - If the watchdog has died, the watchdog's guardian kills the job. If both have died, this agent process or the next
 //!   one does.

@@ -65,8 +65,10 @@ fn run_agent() -> ExitCode {
     let ended = runtime.block_on(async {
         let (requests, shutdown) = Shutdown::new();
         let signals = tokio::spawn(count_signals(requests, config.ends_in.is_some()));
+        let restart = tokio::spawn(exit_for_restart());
         let ended = hodei_agent::startup::run(config, shutdown).await;
         signals.abort();
+        restart.abort();
         ended
     });
     runtime.shutdown_background();
@@ -99,6 +101,15 @@ fn log_to_stderr() {
         // If stderr is a file on a full disk, reporting a failed write would panic in the task that logs.
         .log_internal_errors(false)
         .init();
+}
+
+/// Exits on SIGUSR2 without any cleanup. The jobs continue under their watchdogs, and the next agent adopts them.
+async fn exit_for_restart() {
+    if let Ok(mut restart) = signal(SignalKind::user_defined2()) {
+        restart.recv().await;
+        tracing::info!("exiting for a restart; the next agent adopts the running jobs");
+        std::process::exit(0);
+    }
 }
 
 /// Counts shutdown requests: SIGTERM, SIGINT, and the closing of the agent's terminal. `is_allocation` says that the

@@ -272,10 +272,11 @@ async fn arguments_are_passed_as_given() {
 }
 
 #[tokio::test]
-async fn without_extensions_an_attempt_is_killed_at_its_deadline() {
+async fn without_extensions_an_attempt_is_killed_when_it_has_been_frozen_for_too_long() {
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
     let node = Node::start(&cluster);
-    let _agent = Agent::start(dir.path(), vec![node.address.clone()]);
+    let max_frozen = Some(SHORT_LEASE / 10);
+    let _agent = Agent::changed(dir.path(), vec![node.address.clone()], |options| options.max_frozen = max_frozen);
     let key = cluster.run_for(script("sleep 600 & echo $!; wait"), SHORT_LEASE).await;
     let child = printed_pid(&cluster, key).await;
     // Only now, because the start may take longer than the lease.

@@ -211,7 +211,12 @@ async fn several_directories_or_the_whole_job_directory_are_saved_and_restored()
             "ckpt/, ckpt/a: 1, out/, out/logs/, out/logs/b: 2",
             "./ckpt/a ./out/logs/b ./sent\n",
         ),
-        (".", &[], "ckpt/, ckpt/a: 1, out/, out/c: 3, out/logs/, out/logs/b: 2", "./ckpt/a ./out/c ./out/logs/b\n"),
+        (
+            ".",
+            &[],
+            ".hodei-deleted: sent\0, ckpt/, ckpt/a: 1, out/, out/c: 3, out/logs/, out/logs/b: 2",
+            "./ckpt/a ./out/c ./out/logs/b\n",
+        ),
     ] {
         let spec = |commands: &str| {
             let mut spec = with_inputs(job(commands));

@@ -10,6 +10,7 @@ mod ending;
 mod enrol;
 mod fake;
 mod files;
+mod freezing;
 mod full_disk;
 mod gpu_isolation;
 mod grace;

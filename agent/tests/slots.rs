@@ -59,6 +59,7 @@ pub fn launch(script: &str, lease: Duration) -> Launch {
         limits,
         is_alone: false,
         deadline,
+        suspension: None,
         timeout: None,
         setup_timeout: None,
         warm: None,

@@ -27,6 +27,7 @@
 //! | [`planned`] | S18: a job starts after its dependencies, and no limit is exceeded |
 //! | [`flows`] | S19: outputs are exact or reported as removed; L9: work goes on while a fault lasts |
 //! | [`checkpoints`] | S20: an attempt resumes from the newest recorded checkpoint; an ended attempt records none |
+//! | [`outage`] | S21: an outage of the cluster costs no attempt |
 //! | [`damage`] | S16: a node with damaged files repairs them, is replaced or ends; it never serves wrong data |
 //! | [`liveness`] | L1 to L8: what must happen in time after faults are healed |
 //! | [`coverage`] | the run did what it was planned to do |
@@ -56,6 +57,7 @@ pub mod liveness;
 pub mod logs;
 mod observations;
 pub mod order;
+pub mod outage;
 pub mod overcommit;
 pub mod overlap;
 pub mod placement;
@@ -263,6 +265,7 @@ pub const CHECKERS: &[Checker] = checkers! {
     planned: "S18",
     flows: "S19 L9",
     checkpoints: "S20",
+    outage: "S21",
     damage: "S16",
     liveness: "L1-L8",
     coverage: "run",

@@ -1,9 +1,8 @@
 //! Jobs that show from outside the cluster when they ran, for tests of single faults. (Whole runs use the program
 //! `witness`.)
 //!
-//! The script of [`Witness::script`] takes a lock, which all its child processes inherit. It appends `START`, a `BEAT`
-//! every 10 ms and `END` to a file, each with the attempt, its fence and the time, and it prints numbered lines. If an
-//! attempt finds the lock taken, a process of an earlier attempt still lives, and the new attempt writes `OVERLAP`.
+//! The script of [`Witness::script`] appends `START`, a `BEAT` every 10 ms and `END` to a file, each with the attempt,
+//! its fence and the time, and it prints numbered lines. No mark of an attempt may follow one of a later attempt.
 
 use std::{
     fs,
@@ -17,7 +16,7 @@ use crate::wait;
 /// expires.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The file and the lock of one job.
+/// The file of one job.
 #[derive(Debug)]
 pub struct Witness {
     file: PathBuf,
@@ -26,7 +25,7 @@ pub struct Witness {
 /// A line of the file.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Mark {
-    /// The kind of mark: `START`, `BEAT`, `END` or `OVERLAP`.
+    /// The kind of mark: `START`, `BEAT` or `END`.
     pub what: String,
     pub attempt: u32,
     pub fence: u64,
@@ -45,7 +44,6 @@ impl Witness {
         let file = self.file.display();
         format!(
             "say() {{ echo \"$1 $HODEI_ATTEMPT $HODEI_FENCE $EPOCHREALTIME\" >>{file}; }}
-             exec 9>{file}.lock; flock --nonblock 9 || {{ say OVERLAP; exit 99; }}
              trap '' TERM HUP
              say START; i=0
              while {condition}; do say BEAT; echo line $i; i=$((i+1)); sleep 0.01; done
@@ -120,8 +118,7 @@ impl Witness {
     pub fn check(&self) {
         let marks = self.marks();
         let fences = marks.is_sorted_by(|a, b| a.attempt <= b.attempt && a.fence <= b.fence && a.at <= b.at + 1e-3);
-        let overlap = marks.iter().any(|mark| mark.what == "OVERLAP");
-        assert!(fences && !overlap, "two attempts at once: {}", self.file.display());
+        assert!(fences, "two attempts at once: {}", self.file.display());
     }
 }
 

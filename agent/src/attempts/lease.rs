@@ -2,8 +2,16 @@
 //!
 //! The agent records the time at which it sends each heartbeat. If the leader extends a lease for heartbeat `n`, the
 //! new deadline is the send time of `n` plus the attempt's `lost_after`. The leader counts from the moment at which it
-//! received `n`, which is later. So the agent always gives up an attempt before the leader does. A lease that is over
-//! is never revived.
+//! received `n`, which is later. So the agent always stops an attempt before the leader frees it.
+//!
+//! ```text
+//! valid ── the deadline passes ──► expired: the attempt is frozen ── a refusal ──► lost: it is killed
+//!   ▲                                │
+//!   └──────── a new grant ───────────┘
+//! ```
+//!
+//! A grant proves that the leader had not freed the attempt when it received the heartbeat, and will not free it before
+//! the new deadline. A lost lease is never revived.
 //!
 //! The reply to a packed heartbeat lists only the refused attempts, and implicitly extends the rest. So each lease
 //! records which heartbeats have listed its attempt, and only the replies to those extend it.
@@ -49,8 +57,9 @@ struct Lease {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LeaseState {
+    /// The attempt may run until the deadline, and a grant moves the deadline.
     Running,
-    /// Refused by the leader or past its deadline: the attempt must not run.
+    /// The attempt must never run again.
     Lost,
     /// No process of the attempt is left. Heartbeats list the attempt until its end is acknowledged.
     Ended,
@@ -102,6 +111,9 @@ impl LeaseTable {
         }
 
         let mut extended: Vec<_> = answer.extended.iter().filter_map(key).collect();
+        if crate::armed!("bug::thaw-after-freed") {
+            extended.extend(self.expired(now));
+        }
         if answer.rest_extended {
             let listed = self.leases.iter().filter(|(_, lease)| lease.listed_in.contains(&answer.sequence));
             extended.extend(listed.map(|(key, _)| *key));
@@ -153,8 +165,7 @@ impl LeaseTable {
         let lease = self.leases.get_mut(&key)?;
         let deadline = sent.plus(lease.lost_after);
 
-        let over = lease.state != LeaseState::Running || lease.deadline <= now;
-        if (over && !crate::armed!("bug::lease-revived")) || deadline <= lease.deadline {
+        if lease.state != LeaseState::Running || deadline <= lease.deadline.max(now) {
             return None;
         }
 
@@ -172,21 +183,26 @@ impl LeaseTable {
     pub fn refuse(&mut self, key: AttemptKey) {
         if let Some(lease) = self.leases.get_mut(&key)
             && lease.state == LeaseState::Running
+            && !crate::armed!("bug::thaw-after-freed")
         {
             lease.state = LeaseState::Lost;
         }
     }
 
-    /// Ends every lease whose deadline has passed.
-    pub fn expire(&mut self, now: BootTime) {
-        for lease in self.leases.values_mut() {
-            if lease.state == LeaseState::Running && lease.deadline <= now {
-                lease.state = LeaseState::Lost;
-            }
+    /// The attempts that must not run until a new grant arrives.
+    pub fn expired(&self, now: BootTime) -> impl Iterator<Item = AttemptKey> + '_ {
+        let expired = self.leases.iter().filter(move |(_, it)| it.state == LeaseState::Running && it.deadline <= now);
+        expired.map(|(key, _)| *key)
+    }
+
+    /// Ends the leases that have expired, so that no grant thaws their attempts.
+    pub fn refuse_expired(&mut self, now: BootTime) {
+        for key in self.expired(now).collect::<Vec<_>>() {
+            self.refuse(key);
         }
     }
 
-    /// The attempts to kill: their lease is over, and they have not ended yet.
+    /// The attempts to kill: their lease is lost, and they have not ended yet.
     pub fn lost(&self) -> impl Iterator<Item = AttemptKey> + '_ {
         self.leases.iter().filter(|(_, lease)| lease.state == LeaseState::Lost).map(|(key, _)| *key)
     }
@@ -204,9 +220,10 @@ impl LeaseTable {
         self.shortest = self.leases.values().map(|lease| lease.lost_after).min();
     }
 
-    /// The earliest deadline of the running attempts.
-    pub fn next_deadline(&self) -> Option<BootTime> {
-        self.leases.values().filter(|lease| lease.state == LeaseState::Running).map(|lease| lease.deadline).min()
+    /// The earliest deadline that is later than `after`.
+    pub fn next_deadline(&self, after: BootTime) -> Option<BootTime> {
+        let running = self.leases.values().filter(|lease| lease.state == LeaseState::Running);
+        running.map(|lease| lease.deadline).filter(|deadline| *deadline > after).min()
     }
 
     /// The shortest lease duration of all attempts, which determines the heartbeat interval. Ended attempts count too,
@@ -257,10 +274,8 @@ mod tests {
         assert_eq!(table.admit(key(1), 1, LEASE_DURATION, at(105)), Ok(at(110)));
         assert_eq!(table.deadline(key(1), at(109)), Some(at(110)));
         assert_eq!(table.deadline(key(1), at(110)), None);
-        table.expire(at(109));
-        assert_eq!(table.lost().count(), 0);
-        table.expire(at(110));
-        assert_eq!(table.lost().collect::<Vec<_>>(), [key(1)]);
+        assert_eq!(table.expired(at(109)).count(), 0);
+        assert_eq!(table.expired(at(110)).collect::<Vec<_>>(), [key(1)]);
     }
 
     #[test]
@@ -268,13 +283,13 @@ mod tests {
         let mut table = table();
         table.admit(key(1), 1, LEASE_DURATION, at(104)).unwrap();
         table.extend(key(1), 2, at(109));
-        assert_eq!(table.next_deadline(), Some(at(113)));
+        assert_eq!(table.next_deadline(at(109)), Some(at(113)));
         // An older extension that arrives late does not move the deadline back.
         table.extend(key(1), 1, at(109));
-        assert_eq!(table.next_deadline(), Some(at(113)));
+        assert_eq!(table.next_deadline(at(109)), Some(at(113)));
         // An extension for a heartbeat that was never sent has no effect.
         table.extend(key(1), 99, at(109));
-        assert_eq!(table.next_deadline(), Some(at(113)));
+        assert_eq!(table.next_deadline(at(109)), Some(at(113)));
     }
 
     #[test]
@@ -284,10 +299,6 @@ mod tests {
         assert_eq!(table.deadline(key(1), at(105)), Some(at(106)));
         assert_eq!(table.extend(key(1), 2, at(105)), Some(at(113)));
         assert_eq!(table.extend(key(1), 2, at(105)), None, "it has not moved");
-        table.adopt(key(2), LEASE_DURATION, at(104));
-        assert_eq!(table.extend(key(2), 2, at(104)), None, "too late");
-        table.expire(at(104));
-        assert_eq!(table.lost().collect::<Vec<_>>(), [key(2)]);
     }
 
     fn heartbeat(table: &mut LeaseTable, sequence: u64, attempts: &[AttemptKey], now: BootTime) -> WorkerHeartbeat {
@@ -327,18 +338,19 @@ mod tests {
     }
 
     #[test]
-    fn an_expired_lease_is_never_revived() {
+    fn a_grant_renews_an_expired_lease_but_never_a_lost_one() {
         let mut table = table();
-        table.admit(key(1), 1, LEASE_DURATION, at(104)).unwrap();
-        // The extension arrives after the deadline, but before the expiry was noticed.
-        table.extend(key(1), 2, at(111));
-        table.expire(at(111));
-        assert_eq!(table.deadline(key(1), at(111)), None);
-        table.admit(key(2), 2, LEASE_DURATION, at(104)).unwrap();
+        for attempt in 1..=3 {
+            table.admit(key(attempt), 1, LEASE_DURATION, at(104)).unwrap();
+        }
+
+        assert_eq!(table.extend(key(1), 2, at(113)), None, "the grant itself has expired");
+        assert_eq!(table.extend(key(1), 2, at(111)), Some(at(113)));
+
         table.refuse(key(2));
-        table.extend(key(2), 2, at(104));
-        assert_eq!(table.deadline(key(2), at(104)), None);
-        assert_eq!(table.lost().count(), 2);
+        table.refuse_expired(at(111));
+        assert_eq!([2, 3].map(|attempt| table.extend(key(attempt), 2, at(111))), [None; 2]);
+        assert_eq!(table.lost().collect::<Vec<_>>(), [key(2), key(3)]);
     }
 
     #[test]
@@ -354,7 +366,6 @@ mod tests {
         let mut table = table();
         table.admit(key(1), 1, LEASE_DURATION, at(104)).unwrap();
         assert!(!table.mark_ended(key(1)));
-        table.expire(at(200));
         table.refuse(key(1));
         assert_eq!(table.lost().count(), 0);
         assert_eq!(table.shortest(), Some(LEASE_DURATION));

@@ -1,9 +1,9 @@
 //! Keeps the leases of this process: tells each watchdog when its job's lease was extended, and kills jobs that have
 //! lost their lease.
 //!
-//! At the deadline, each watchdog kills its job by itself. The keeper kills the jobs that the leader has refused,
-//! because only the agent knows of the refusal, and the jobs whose watchdog is stopped or stuck. It is a thread outside
-//! the async runtime, so that a stuck runtime cannot keep a job alive after its deadline.
+//! At the deadline, each watchdog freezes its job by itself. The keeper kills the jobs that the leader has refused,
+//! because only the agent knows of the refusal, and the jobs that a stopped or stuck watchdog has not frozen. It is a
+//! thread outside the async runtime, so that a stuck runtime cannot keep a job running after its deadline.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,7 +21,9 @@ use crate::{
     host::{cgroup::Cgroup, clock::BootTime},
     store::key::AttemptKey,
     watchdog::{
+        freezer,
         handle::OrderSender,
+        suspension::FREEZE_TIMEOUT,
         wire::{Cause, Order},
     },
 };
@@ -50,6 +52,12 @@ impl TreeHandle {
         self.watchdog.extend(to);
     }
 
+    /// Whether the job's cgroup has a process that runs. Without a cgroup, only the watchdog can tell or act.
+    fn is_running(&self) -> bool {
+        let has_running_process = |group: &Cgroup| !group.processes().into_iter().all(freezer::is_stopped);
+        self.cgroup.as_ref().is_some_and(|group| !group.is_frozen() && has_running_process(group))
+    }
+
     /// Disables [`TreeHandle::kill`] once no process is left, because the next attempt may reuse the cgroup.
     pub fn mark_ended(&self) {
         *self.has_ended.lock() = true;
@@ -74,9 +82,28 @@ impl TreeHandle {
 struct State {
     table: LeaseTable,
     trees: BTreeMap<AttemptKey, Arc<TreeHandle>>,
+    /// Since when each job has been seen to run with an expired lease.
+    overrunning: BTreeMap<AttemptKey, BootTime>,
+    checked_at: BootTime,
     /// When the thread next checks the table, unless it is woken earlier.
     next_check: BootTime,
     stop: bool,
+}
+
+impl State {
+    /// Ends the expired leases whose jobs are not frozen in time. The lock keeps a grant from thawing one meanwhile.
+    fn refuse_overrunning(&mut self, now: BootTime) {
+        let is_running = |key: &AttemptKey| self.trees.get(key).is_some_and(|tree| tree.is_running());
+        let since = |key| self.overrunning.get(&key).copied().unwrap_or(now);
+        self.overrunning = self.table.expired(now).filter(is_running).map(|key| (key, since(key))).collect();
+        self.checked_at = now;
+
+        for (key, since) in &self.overrunning {
+            if now >= since.plus(FREEZE_TIMEOUT) {
+                self.table.refuse(*key);
+            }
+        }
+    }
 }
 
 #[derive(Default)]
@@ -158,6 +185,11 @@ impl Leases {
         self.update(|state| state.table.refuse(key));
     }
 
+    /// See [`LeaseTable::refuse_expired`]. Their frozen jobs are killed.
+    pub fn refuse_expired(&self) {
+        self.update(|state| state.table.refuse_expired(BootTime::now()));
+    }
+
     /// Until when `key` may run; `None` if it may not run, or not any more.
     pub fn deadline(&self, key: AttemptKey) -> Option<BootTime> {
         self.shared.state.lock().table.deadline(key, BootTime::now())
@@ -219,7 +251,8 @@ impl Leases {
         let mut state = self.shared.state.lock();
         let result = modify(&mut state);
 
-        let is_due = state.table.next_deadline().is_some_and(|deadline| deadline < state.next_check);
+        let is_due = state.table.next_deadline(state.checked_at).is_some_and(|deadline| deadline < state.next_check)
+            || (state.next_check == BootTime::MAX && state.table.expired(state.checked_at).next().is_some());
         if is_due || state.table.lost().next().is_some() {
             self.shared.changed.notify_all();
         }
@@ -232,7 +265,7 @@ fn enforce_leases(shared: &Shared) {
     let mut state = shared.state.lock();
     let mut killed = BTreeSet::new();
     while !state.stop {
-        state.table.expire(BootTime::now());
+        state.refuse_overrunning(BootTime::now());
         let to_kill: Vec<_> =
             state.table.lost().filter_map(|key| Some((key, Arc::clone(state.trees.get(&key)?)))).collect();
         let killed_before = std::mem::replace(&mut killed, to_kill.iter().map(|(key, _)| *key).collect());
@@ -254,12 +287,13 @@ fn enforce_leases(shared: &Shared) {
     }
 }
 
-/// Sleeps until the next lease deadline, but for at most [`CLOCK_POLL_INTERVAL`]. Without a deadline, there is no time
+/// Sleeps until the next lease deadline, but for at most [`CLOCK_POLL_INTERVAL`]. Without a lease, there is no time
 /// limit. A notification of `changed` ends the sleep early.
 fn wait_for_next_deadline(changed: &Condvar, state: &mut MutexGuard<'_, State>) {
-    match state.table.next_deadline() {
+    let now = state.checked_at;
+    let recheck = state.table.expired(now).next().map(|_| BootTime::MAX);
+    match state.table.next_deadline(now).or(recheck) {
         Some(deadline) => {
-            let now = BootTime::now();
             let wait = deadline.duration_since(now).min(CLOCK_POLL_INTERVAL);
             state.next_check = now.plus(wait);
             changed.wait_for(state, wait);

@@ -307,7 +307,7 @@ impl Cgroup {
         // Without `cgroup.kill`, freeze the group so that it cannot fork. Killed processes exit when it thaws.
         let freezer = self.dir.join("freezer.state");
         let frozen = freezer.exists() && fs::write(&freezer, "FROZEN").is_ok();
-        for pid in subtree(&self.dir).iter().flat_map(|dir| members(dir)) {
+        for pid in self.processes() {
             // The process may already have exited. `kill_until_empty` checks for survivors.
             let _ = kill(pid, Signal::SIGKILL);
         }
@@ -315,6 +315,11 @@ impl Cgroup {
         if frozen && let Err(error) = fs::write(&freezer, "THAWED") {
             tracing::error!(%error, "cannot thaw a frozen cgroup");
         }
+    }
+
+    /// The processes in the group and below it.
+    pub fn processes(&self) -> Vec<Pid> {
+        subtree(&self.dir).iter().flat_map(|dir| members(dir)).collect()
     }
 
     /// Starts to freeze the group, or thaws it. Requires cgroup v2.

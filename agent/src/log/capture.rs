@@ -197,6 +197,7 @@ impl<F: Fn() + Send> Capture<F> {
             let kind = stream.kind;
             stream.cutter.finish(|entry| batcher.push(kind, entry, wall_ms()));
         }
+        self.push_remarks(&mut batcher);
         self.close(batcher, &progress_file).await
     }
 

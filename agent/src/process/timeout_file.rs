@@ -7,17 +7,22 @@ use crate::host::job_dir::JobDir;
 
 /// Holds the timeout in milliseconds, or 0 for none. Exists only after an update.
 const NAME: &str = ".hodei-timeout";
+/// Holds the milliseconds for which the job was frozen. Exists only after a thaw.
+const FROZEN_NAME: &str = ".hodei-frozen";
 
 pub fn write(private: &Path, timeout: Option<Duration>) -> io::Result<()> {
     let text = timeout.unwrap_or_default().as_millis().to_string();
     JobDir::open(private)?.replace(NAME, text.as_bytes())
 }
 
-/// The current timeout of a job that started with `initial`. Only for processes that run as the job's user.
+pub fn write_frozen(private: &Path, frozen_for: Duration) -> io::Result<()> {
+    JobDir::open(private)?.replace(FROZEN_NAME, frozen_for.as_millis().to_string().as_bytes())
+}
+
+/// How long after its start a job times out, if it started with the timeout `initial`. Only for processes that run as
+/// the job's user.
 pub fn read(private: &Path, initial: Option<Duration>) -> Option<Duration> {
-    match fs::read_to_string(private.join(NAME)).ok().and_then(|text| text.parse().ok()) {
-        None => initial,
-        Some(0) => None,
-        Some(ms) => Some(Duration::from_millis(ms)),
-    }
+    let duration = |name| fs::read_to_string(private.join(name)).ok()?.parse().ok().map(Duration::from_millis);
+    let timeout = duration(NAME).or(initial).filter(|timeout| !timeout.is_zero())?;
+    Some(timeout + duration(FROZEN_NAME).unwrap_or_default())
 }

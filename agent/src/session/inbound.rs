@@ -129,6 +129,7 @@ fn run_job(shared: &Arc<Shared>, run: RunJob) {
         resume_from: run.resume_from,
         is_fallback: run.is_fallback,
         keeps_unconfirmed: run.keeps_unconfirmed,
+        saves_changes: run.saves_changes,
         always_uploads: run.keeps_all_outputs,
         was_excused: run.was_excused,
     };

@@ -280,8 +280,13 @@ impl<D: Dial> Session<D> {
         tracing::warn!(why = refusal.message, "this node refuses the agent");
         let since = *history.refused_since.get_or_insert_with(Instant::now);
 
-        // Wait for running jobs. They stop soon, because no lease is extended without a session.
-        if self.runs_jobs() || since.elapsed() < REFUSAL_GRACE_PERIOD {
+        if since.elapsed() < REFUSAL_GRACE_PERIOD {
+            return None;
+        }
+
+        // Wait for running jobs until their leases expire. None is extended without a session.
+        self.shared.leases.refuse_expired();
+        if self.runs_jobs() {
             return None;
         }
 
@@ -551,6 +556,11 @@ impl<D: Dial> Session<D> {
     fn update_cluster(&self, Attached { peers, recovered_at_ms, next, removed_cas, takes_gpu_reports, .. }: Attached) {
         self.shared.reports_gpus.store(takes_gpu_reports, Ordering::Relaxed);
         self.dialer.distrust(removed_cas);
+
+        // A restored cluster may not know that a frozen attempt was freed.
+        if recovered_at_ms != self.cluster.lock().recovered_at_ms {
+            self.shared.leases.refuse_expired();
+        }
         if peers.is_empty() {
             return;
         }

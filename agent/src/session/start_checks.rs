@@ -48,6 +48,7 @@ pub(super) fn check(shared: &Arc<Shared>, CheckStart { key, round, job }: CheckS
         cannot_start,
         lost_after: Duration::ZERO,
         resume_from: Vec::new(),
+        saves_changes: false,
         was_excused: false,
         is_fallback: false,
         keeps_unconfirmed: false,

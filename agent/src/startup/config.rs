@@ -93,6 +93,10 @@ pub struct Config {
     /// How long running jobs may continue after SIGTERM
     #[arg(long, env = "HODEI_DRAIN_TIMEOUT", value_parser = hodei_common::duration::parse, default_value = "10s")]
     pub drain_timeout: Duration,
+    /// How long a job stays frozen while the cluster is unreachable, before it is killed
+    #[arg(long, env = "HODEI_MAX_FROZEN", value_parser = hodei_common::duration::parse, default_value = "1h")]
+    #[arg(value_name = "DURATION")]
+    pub max_frozen: Duration,
     /// Time until this machine ends, such as 4h: take only jobs whose timeout fits, then drain and exit before the end
     #[arg(long, env = "HODEI_ENDS_IN", value_parser = hodei_common::duration::parse, value_name = "DURATION")]
     pub ends_in: Option<Duration>,

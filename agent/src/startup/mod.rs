@@ -125,6 +125,7 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), FatalErro
         cpus: config.cpus,
         memory_mb: config.memory_mb,
         capacity_wait: CAPACITY_WAIT_TIMEOUT,
+        max_frozen: Some(config.max_frozen).filter(|limit| !limit.is_zero() && !config.function),
         gpus,
         gpu_isolation,
         health_check: config.health_check.clone(),

@@ -113,6 +113,8 @@ pub struct Options {
     pub labels: BTreeMap<String, String>,
     /// How long running jobs may continue after the agent is asked to stop.
     pub drain_timeout: Duration,
+    /// See [`JobSettings::max_frozen`].
+    pub max_frozen: Option<Duration>,
     pub lifetime: Lifetime,
     pub allows_exec: bool,
     /// The shell command that must succeed for the worker to take jobs.
@@ -336,6 +338,7 @@ fn job_settings(
 
     JobSettings {
         session: id,
+        max_frozen: options.max_frozen,
         worker_id: options.worker_id.clone(),
         limiter,
         gpu_isolation: options.gpu_isolation.clone(),

@@ -104,14 +104,18 @@ impl CheckpointDir {
         [&self.path].into_iter().chain(&self.other_paths).cloned().collect()
     }
 
+    pub fn is_whole_directory(&self) -> bool {
+        self.path == "."
+    }
+
     /// How messages name the directories.
     pub fn name(&self) -> String {
-        if self.path == "." { "the job's directory".to_owned() } else { self.paths().join(", ") }
+        if self.is_whole_directory() { "the job's directory".to_owned() } else { self.paths().join(", ") }
     }
 
     /// The directory to which the paths in a bundle are relative; empty for the job's working directory.
     pub fn bundle_root(&self) -> &str {
-        if self.other_paths.is_empty() && self.path != "." { &self.path } else { "" }
+        if self.other_paths.is_empty() && !self.is_whole_directory() { &self.path } else { "" }
     }
 }
 

@@ -1,5 +1,5 @@
-//! Keeps the processes of a job from running: those of a warm job between its attempts, and those of a job with
-//! checkpoints for a moment.
+//! Keeps the processes of a job from running: those of a warm job between its attempts, those of a job with
+//! checkpoints for a moment, and those of a job whose lease has expired.
 //!
 //! With cgroup v2, the whole cgroup is frozen. Otherwise each process gets SIGSTOP, because a process frozen by cgroup
 //! v1 would not die with its watchdog. Both methods are asynchronous. A warm job's check for leftover processes runs
@@ -36,6 +36,8 @@ pub struct Freezer {
     allowed: Option<Vec<Pid>>,
     /// The allowed processes that are alive. Without such a list: those that have got SIGSTOP, parents first.
     members: Vec<Pid>,
+    /// Whether the last check has found a running process that SIGSTOP cannot reach.
+    has_unstoppable: bool,
     backoff: Backoff,
     deadline: BootTime,
     pub check_at: BootTime,
@@ -69,14 +71,24 @@ impl Freezer {
 
     fn new(group: Option<Cgroup>, now: BootTime) -> Self {
         let deadline = now.plus(FREEZE_TIMEOUT);
-        Self { group, allowed: None, members: Vec::new(), backoff: POLL_BACKOFF, deadline, check_at: now }
+        Self {
+            group,
+            allowed: None,
+            members: Vec::new(),
+            has_unstoppable: false,
+            backoff: POLL_BACKOFF,
+            deadline,
+            check_at: now,
+        }
     }
 
     pub fn check(&mut self, now: BootTime) -> FreezeState {
         let is_frozen = match &self.group {
-            Some(group) => group.is_frozen(),
+            Some(group) if self.allowed.is_some() => group.is_frozen(),
             None if self.allowed.is_some() => self.members.iter().copied().all(is_stopped),
-            None => self.stop_outermost(),
+            // A process may have left the cgroup, as rootless containers do.
+            Some(group) => group.is_frozen() && self.stop_outermost(&group.processes()),
+            None => self.stop_outermost(&[]),
         };
         if !is_frozen {
             self.check_at = now.plus(self.backoff.next_delay());
@@ -93,17 +105,26 @@ impl Freezer {
         }
     }
 
-    /// Sends SIGSTOP to the running processes whose parents have stopped. Returns whether none was running.
+    /// Whether no process of the job runs. [`FreezeState::Frozen`] ignores those that cannot be stopped.
+    pub fn confirm(&mut self, now: BootTime) -> bool {
+        self.check(now) == FreezeState::Frozen && !self.has_unstoppable
+    }
+
+    /// Sends SIGSTOP to the running processes whose parents have stopped, except those in a frozen cgroup. Returns
+    /// whether none was running.
     ///
     /// Parents stop first and continue last. So no shell sees its child stop, and no parent is stuck in vfork(2).
-    fn stop_outermost(&mut self) -> bool {
+    fn stop_outermost(&mut self, in_frozen_group: &[Pid]) -> bool {
         let roots = tree::children();
         let mut unvisited = roots.clone();
         let mut is_frozen = true;
+        self.has_unstoppable = false;
 
         while let Some(pid) = unvisited.pop() {
             // A process of another user, such as `sudo`, cannot be stopped.
-            if is_stopped(pid) || kill(pid, Signal::SIGSTOP) == Err(Errno::EPERM) {
+            let is_halted = in_frozen_group.contains(&pid) || is_stopped(pid);
+            if is_halted || kill(pid, Signal::SIGSTOP) == Err(Errno::EPERM) {
+                self.has_unstoppable |= !is_halted;
                 unvisited.extend(procfs::children_of_threads(pid));
                 continue;
             }
@@ -137,11 +158,16 @@ impl Freezer {
     }
 
     pub fn thaw(self) -> std::io::Result<()> {
-        let Some(group) = &self.group else {
+        // The members of a warm job's frozen cgroup have had no SIGSTOP.
+        if self.group.is_none() || self.allowed.is_none() {
             self.signal(Signal::SIGCONT);
-            return Ok(());
-        };
-        group.set_frozen(false)
+        }
+        self.group.map_or(Ok(()), |group| group.set_frozen(false))
+    }
+
+    /// Kills the stopped processes, children first. The kernel would continue a process group that loses its parent.
+    pub fn kill_stopped(&self) {
+        self.signal(Signal::SIGKILL);
     }
 
     fn signal(&self, signal: Signal) {
@@ -170,7 +196,7 @@ fn find_members(allowed: &[Pid]) -> Option<Vec<Pid>> {
     tree::children().iter().all(|pid| members.contains(pid) || !is_alive(*pid)).then_some(members)
 }
 
-fn is_stopped(pid: Pid) -> bool {
+pub fn is_stopped(pid: Pid) -> bool {
     procfs::threads(pid).all(|thread| Stat::of(thread).is_none_or(|stat| stat.is_halted() || stat.is_held_by_tracer()))
 }
 

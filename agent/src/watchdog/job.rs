@@ -7,9 +7,11 @@ use nix::poll::PollTimeout;
 use super::{
     checkpoint::Checkpointing,
     dialogue::Dialogue,
+    freezer::Freezer,
     launch::Launch,
     log_error,
     memory::OomKills,
+    suspension::{AFTERMATH_PERIOD, Suspension, SuspensionLimits},
     termination::{DueSignal, Termination},
     tree::ProcessTree,
     wire::{Cause, JobEnd, Report},
@@ -26,6 +28,7 @@ use crate::{
         spawn::{Image, SandboxHandle, SpawnOptions},
         start_error::StartError,
         terminal::command,
+        timeout_file,
     },
 };
 
@@ -49,12 +52,42 @@ pub struct Job {
     pub signalled_at: Option<BootTime>,
     /// Set if the job has checkpoints.
     pub checkpointing: Option<Checkpointing>,
+    pub freezes: Freezes,
     /// The program, arguments and environment that the job was started with.
     image: Image,
     sandbox: Option<SandboxHandle>,
     /// The job's private directory. Set only if the job has secrets, because the watchdog may then have to check that
     /// the [`Values`] in this directory contain none.
     private: Option<PathBuf>,
+}
+
+/// What an attempt's freezes without a lease need, and what they leave behind.
+#[derive(Default)]
+pub struct Freezes {
+    limits: Option<SuspensionLimits>,
+    /// The job's private directory.
+    private: PathBuf,
+    total: Duration,
+    thawed_at: Option<BootTime>,
+}
+
+impl Freezes {
+    pub fn new(launch: &Launch) -> Self {
+        Self { limits: launch.suspension, private: launch.private.clone(), ..Self::default() }
+    }
+
+    /// Adds a freeze that is about to end. Blocks on the disk.
+    pub fn record(&mut self, frozen_for: Duration, now: BootTime) {
+        self.total += frozen_for;
+        self.thawed_at = Some(now);
+        if let Err(error) = timeout_file::write_frozen(&self.private, self.total) {
+            log_error(format_args!("cannot tell the job how long it was frozen: {error}"));
+        }
+    }
+
+    pub fn was_thawed_recently(&self, now: BootTime) -> bool {
+        self.thawed_at.is_some_and(|at| now < at.plus(AFTERMATH_PERIOD))
+    }
 }
 
 /// The output of an attempt that has ended.
@@ -102,6 +135,7 @@ impl Job {
             started_at: now,
             signalled_at: None,
             checkpointing,
+            freezes: Freezes::default(),
             image,
             sandbox: options.sandbox,
             private,
@@ -122,6 +156,7 @@ impl Job {
         self.dialogue.as_mut().ok_or(io::ErrorKind::NotFound)?.resume(attempt, &self.image, launch)?;
 
         self.image.clone_from(&launch.image);
+        self.freezes = Freezes::new(launch);
         self.report_at = Some(now.plus(START_REPORT_DELAY));
         self.started_at = now;
         Ok(())
@@ -149,6 +184,15 @@ impl Job {
         if let Some(checkpointing) = &mut self.checkpointing {
             checkpointing.advance(&mut self.tree, termination, now);
         }
+    }
+
+    /// Starts to freeze the job until it has a lease again. Returns `None` if it must be killed instead.
+    pub fn suspend(&mut self, now: BootTime) -> Option<Suspension> {
+        let is_finishing = self.dialogue.as_ref().is_some_and(Dialogue::has_answered);
+        let limits = self.freezes.limits.filter(|_| !is_finishing)?;
+
+        let paused = self.checkpointing.as_mut().and_then(Checkpointing::take_freezer);
+        Some(Suspension::new(paused.unwrap_or_else(|| Freezer::start_all(&self.tree, now)), limits, now))
     }
 
     /// Kills the processes that exist now.

@@ -15,7 +15,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{checkpoint::CheckpointSettings, wire::Order};
+use super::{checkpoint::CheckpointSettings, suspension::SuspensionLimits, wire::Order};
 use crate::{
     host::{cgroup::Cgroup, clock::BootTime, disk, job_dir::User},
     process::spawn::{Image, SandboxHandle, c_string},
@@ -33,6 +33,8 @@ pub struct Launch {
     pub is_alone: bool,
     /// Until when the process may run, unless the lease is extended.
     pub deadline: BootTime,
+    /// `None` if the process is killed at the deadline, instead of being frozen.
+    pub suspension: Option<SuspensionLimits>,
     /// How long the process may run, from its start or from the end of its setup.
     pub timeout: Option<Duration>,
     /// How long a new process may take to report that it is ready.
@@ -88,6 +90,8 @@ struct Header {
     checkpoint: Option<CheckpointSettings>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     task_file_base64: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    suspension: Option<SuspensionLimits>,
 }
 
 impl Launch {
@@ -108,6 +112,7 @@ impl Launch {
             no_new_privs: self.no_new_privs,
             user: self.image.user.clone(),
             deadline: self.deadline,
+            suspension: self.suspension,
             timeout: self.timeout,
             setup_timeout: self.setup_timeout,
             warmth: self.warm,
@@ -161,6 +166,7 @@ impl Launch {
             limits,
             is_alone,
             deadline,
+            suspension: header.suspension,
             timeout,
             setup_timeout,
             warm: warmth,
@@ -269,6 +275,7 @@ mod tests {
             limits: vec!["/a".into(), "/b".into()],
             is_alone: true,
             deadline: BootTime(Duration::from_nanos(1_234_567_890_123)),
+            suspension: Some(SuspensionLimits { total: Duration::from_secs(9), without_agent: Duration::from_secs(8) }),
             timeout: Some(Duration::from_millis(5)),
             setup_timeout: Some(Duration::from_secs(7)),
             warm: Some(WarmOptions { is_reused: true, idle_timeout: Duration::from_secs(60) }),

@@ -19,10 +19,10 @@
 //!    output to the agent ([`crate::log::output`]), unless the job ends at once and has printed little
 //!    ([`crate::log::short`]).
 //!
-//! **Deadline.** The watchdog has a timer on CLOCK_BOOTTIME ([`termination`]). At the deadline it kills the whole
-//! process tree ([`tree`]), whether the agent runs, is stuck or is dead. Only [`wire::Order::Extend`] moves the
-//! deadline, and an agent sends it only after the leader has extended the lease. The watchdog also enforces the job's
-//! timeout and the time between SIGTERM and SIGKILL.
+//! **Deadline.** The watchdog has a timer on CLOCK_BOOTTIME ([`termination`]). At the deadline it freezes the whole
+//! process tree ([`suspension`]) or kills it ([`tree`]), whether the agent runs, is stuck or is dead. Only
+//! [`wire::Order::Extend`] moves the deadline and thaws the job, and an agent sends it only after the leader has
+//! extended the lease. The watchdog also enforces the job's timeout and the time between SIGTERM and SIGKILL.
 //!
 //! **End.** If the job was stopped, all its processes have the grace period, even if the main process exits first
 //! ([`crate::process::sessions`]). If the main process ended by itself, the rest of the tree may continue only while it
@@ -59,7 +59,7 @@ pub mod checkpoint;
 mod dialogue;
 mod ends;
 pub mod final_report;
-mod freezer;
+pub mod freezer;
 pub mod guardian;
 pub mod handle;
 mod job;
@@ -71,6 +71,7 @@ pub mod reports;
 mod run;
 mod signals;
 mod silence;
+pub mod suspension;
 pub mod termination;
 mod timer;
 pub mod tree;

@@ -30,9 +30,12 @@ impl RecoveryTimeout {
         Self { started_at, until: Mutex::new(started_at + MAX_TIMEOUT) }
     }
 
-    /// Shortens the time limit for a running job, which is killed at `deadline` unless its lease is extended.
+    /// Shortens the time limit for a job that may run until `deadline`. A job that is already frozen can wait.
     pub fn limit_to_lease(&self, deadline: BootTime) {
-        self.limit(deadline.duration_since(BootTime::now()), Instant::now());
+        let lease = deadline.duration_since(BootTime::now());
+        if !lease.is_zero() {
+            self.limit(lease, Instant::now());
+        }
     }
 
     fn limit(&self, lease: Duration, now: Instant) {

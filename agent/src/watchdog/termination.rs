@@ -99,6 +99,22 @@ impl Termination {
         self.deadline = self.deadline.max(to);
     }
 
+    /// Whether the lease has expired before anything began to end the job.
+    pub fn awaits_lease(&self, now: BootTime) -> bool {
+        now >= self.deadline && self.kill_at.is_none() && !crate::armed!("bug::deadline-passed-over")
+    }
+
+    /// When SIGKILL is due. This is all that applies to a frozen job: its SIGTERM and its timeout wait for the thaw.
+    pub fn kill_time(&self) -> Option<BootTime> {
+        self.kill_at
+    }
+
+    /// Takes the time for which the job was frozen out of its run time.
+    pub fn postpone_timeout(&mut self, frozen_for: Duration) {
+        self.timer_start = self.timer_start.plus(frozen_for);
+        self.timeout = self.timeout.map(|timeout| timeout.plus(frozen_for));
+    }
+
     /// Replaces the setup timeout with the job's own, which counts from `now`.
     pub fn restart_timeout(&mut self, timeout: Option<Duration>, now: BootTime) {
         self.timer_start = now;
@@ -251,6 +267,21 @@ mod tests {
         assert_eq!(termination.due_signal(at(32)), Some(DueSignal::Terminate));
         termination.set_timeout(None);
         assert_eq!(termination.due_signal(at(42)), Some(DueSignal::Kill));
+    }
+
+    #[test]
+    fn only_an_undisturbed_job_awaits_a_lease_and_frozen_time_is_no_run_time() {
+        let mut termination = termination(Some(110));
+        assert_eq!([99, 100].map(|now| termination.awaits_lease(at(now))), [false, true]);
+
+        termination.extend(at(900));
+        termination.postpone_timeout(Duration::from_secs(500));
+        assert_eq!((termination.due_signal(at(609)), termination.next_due()), (None, at(610)));
+        termination.set_timeout(Some(Duration::from_secs(120)));
+        assert_eq!(termination.next_due(), at(620));
+
+        termination.cancel("enough".into(), GRACE_PERIOD, at(895));
+        assert!(!termination.awaits_lease(at(900)));
     }
 
     #[test]

@@ -105,6 +105,10 @@ pub enum Report {
     },
     /// The process was not started and never will be.
     NotStarted(StartError),
+    /// The lease has expired, and the job is being frozen.
+    Frozen,
+    /// The job has a lease again, and continues.
+    Thawed { frozen_for: std::time::Duration },
     /// A process of the job has survived SIGKILL for a long time. Repeated, so that a new agent learns of it too.
     Stuck,
     /// Nothing of the job is left, or its warm process is frozen.
@@ -146,9 +150,12 @@ pub struct JobEnd {
     pub outlived_by: Option<std::time::Duration>,
     #[serde(default, skip_serializing_if = "WarmEnd::is_empty")]
     pub warm: WarmEnd,
-    /// The job's run time. Watchdogs of earlier releases do not report it.
+    /// The job's run time, including the time for which it was frozen. Watchdogs of earlier releases do not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ran_ms: Option<u64>,
+    /// Whether the job has ended within the [`AFTERMATH_PERIOD`](super::suspension::AFTERMATH_PERIOD) of a thaw.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub follows_thaw: bool,
     #[serde(default, skip_serializing_if = "LastSave::is_unknown")]
     pub last_save: LastSave,
     /// The job's output, if its start was not reported. In a message, it follows the JSON after a zero byte. Only the

@@ -197,6 +197,7 @@ impl Cluster {
             lost_after_ms,
             keeps_all_outputs: true,
             keeps_unconfirmed: true,
+            saves_changes: true,
             ..RunJob::default()
         }
     }
@@ -460,6 +461,7 @@ impl Agent {
             memory_mb: None,
             // A busy machine must not decide which attempts are declined.
             capacity_wait: Duration::from_secs(60),
+            max_frozen: Some(Duration::from_secs(3_600)),
             gpus: watch::channel(Gpus::default()).1,
             gpu_isolation: None,
             health_check: None,

@@ -135,6 +135,7 @@ pub fn end() -> AttemptOutcome {
         out_of_memory: false,
         usage: Usage::default(),
         group_killed: false,
+        follows_thaw: false,
         outlived_by: None,
         warm: Default::default(),
         ran_ms: None,

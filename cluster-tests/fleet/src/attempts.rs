@@ -20,7 +20,7 @@ use hodei_proto::v1::{
 };
 
 use crate::{
-    process::{Child, End, Launcher},
+    process::{Child, Launcher},
     tally::{SharedTally, Tally},
 };
 
@@ -125,12 +125,12 @@ impl Attempts {
 
     /// Notes the processes that have ended.
     fn reap(&mut self, now: BootTime) {
-        let ends: Vec<_> = self.children.iter().filter_map(|(key, child)| Some((*key, child.take_end()?))).collect();
-        for (key, end) in ends {
-            match end {
-                End::Exited if self.held[&key].outcome.is_some() => self.unsent.push_back(self.report(key)),
-                End::Exited => self.end(key, Outcome::Succeeded, now),
-                End::LeaseExpired => self.end(key, Outcome::Expired, now),
+        let exited: Vec<_> = self.children.iter().filter(|(_, child)| child.take_exit()).map(|(key, _)| *key).collect();
+        for key in exited {
+            if self.held[&key].outcome.is_some() {
+                self.unsent.push_back(self.report(key));
+            } else {
+                self.end(key, Outcome::Succeeded, now);
             }
         }
     }
@@ -157,7 +157,8 @@ impl Attempts {
             },
             Release(release) => {
                 if let Some(key) = AttemptKey::from_wire(release.attempt.as_ref()) {
-                    self.end(key, Outcome::Refused, now);
+                    self.leases.refuse(key);
+                    self.end_without_lease(Outcome::Refused, now);
                     // The last lines of a process are still wanted.
                     if !self.children.contains_key(&key) {
                         self.forget(key, now);
@@ -261,16 +262,19 @@ impl Attempts {
         }
     }
 
+    /// Only the process of a [`Launcher`] can be frozen. Other attempts end with their leases.
     fn expire(&mut self, now: BootTime) {
         self.reap(now);
-        self.leases.expire(now);
+        if self.launcher.is_none() {
+            self.leases.refuse_expired(now);
+        }
         self.end_without_lease(Outcome::Expired, now);
     }
 
     fn end_without_lease(&mut self, outcome: Outcome, now: BootTime) {
         let over: Vec<_> = self.leases.lost().collect();
         over.into_iter().for_each(|key| self.end(key, outcome, now));
-        let oldest = self.leases.next_deadline().zip(self.leases.shortest());
+        let oldest = self.leases.next_deadline(now).zip(self.leases.shortest());
         self.tally.borrow_mut().extended_at =
             oldest.map(|(deadline, lost_after)| BootTime(deadline.0.saturating_sub(lost_after)));
     }

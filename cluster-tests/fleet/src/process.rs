@@ -1,6 +1,6 @@
-//! Tasks that stand for the processes of attempts. Each has a watchdog that ends it with its lease, and a spool in memory.
+//! Tasks that stand for the processes of attempts. Each has a watchdog that freezes it without a lease, and a spool in memory.
 
-use std::{cell::RefCell, future::pending, rc::Rc};
+use std::{cell::RefCell, rc::Rc};
 
 use futures::future::LocalBoxFuture;
 use hodei_agent::{
@@ -41,15 +41,9 @@ pub enum Outputs {
     WithResult(SmallBundle),
 }
 
-/// News of a process.
-#[derive(Clone, Copy)]
-pub(crate) enum End {
-    Exited,
-    LeaseExpired,
-}
-
 struct Shared {
     spool: RefCell<Spool>,
+    deadline: watch::Sender<BootTime>,
     upload_wanted: Notify,
     changed: Rc<Notify>,
 }
@@ -60,7 +54,7 @@ struct Spool {
     totals: LogEnd,
     outputs: Outputs,
     has_exited: bool,
-    untold: Option<End>,
+    is_exit_untold: bool,
 }
 
 struct Line {
@@ -87,8 +81,13 @@ impl Process {
         let mut spool = self.shared.spool.borrow_mut();
         spool.outputs = outputs;
         spool.has_exited = true;
-        spool.untold = Some(End::Exited);
+        spool.is_exit_untold = true;
         self.shared.changed.notify_one();
+    }
+
+    /// The end of the lease. The process is frozen from then on.
+    pub fn deadline(&self) -> watch::Receiver<BootTime> {
+        self.shared.deadline.subscribe()
     }
 
     /// Waits until a node cannot take the outputs that came with the result.
@@ -108,7 +107,6 @@ pub(crate) struct Launcher {
 /// A process, as its worker sees it.
 pub(crate) struct Child {
     shared: Rc<Shared>,
-    deadline: watch::Sender<BootTime>,
     task: JoinSet<()>,
     /// How many lines the gateway has got, or has not asked for.
     sent: usize,
@@ -117,41 +115,34 @@ pub(crate) struct Child {
 impl Launcher {
     pub fn launch(&self, run: RunJob, deadline: BootTime) -> Child {
         let changed = Rc::clone(&self.changed);
-        let shared = Rc::new(Shared { spool: RefCell::default(), upload_wanted: Notify::new(), changed });
+        let deadline = watch::Sender::new(deadline);
+        let shared = Rc::new(Shared { spool: RefCell::default(), deadline, upload_wanted: Notify::new(), changed });
         let running = (self.program)(Process { run, gateway: self.gateway.clone(), shared: Rc::clone(&shared) });
-        let (deadline, deadlines) = watch::channel(deadline);
-        let watchdog = watchdog(Rc::clone(&shared), deadlines);
+
         let mut task = JoinSet::new();
-        task.spawn_local(async move {
-            tokio::select! {
-                biased;
-                () = watchdog => {}
-                () = running => {}
-            }
-        });
-        Child { shared, deadline, task, sent: 0 }
+        task.spawn_local(watchdog(Rc::clone(&shared), running));
+        Child { shared, task, sent: 0 }
     }
 }
 
-/// Ends when the lease does, unless the process has exited.
-async fn watchdog(shared: Rc<Shared>, deadline: watch::Receiver<BootTime>) {
+/// Runs the program while it has a lease, or has exited. It also runs for a moment whenever it is thawed.
+async fn watchdog(shared: Rc<Shared>, mut running: LocalBoxFuture<'static, ()>) {
+    let mut deadline = shared.deadline.subscribe();
     loop {
-        let left = deadline.borrow().duration_since(BootTime::now());
-        if left.is_zero() {
-            break;
+        let left = deadline.borrow_and_update().duration_since(BootTime::now());
+        let has_exited = shared.spool.borrow().has_exited;
+        tokio::select! {
+            biased;
+            _ = deadline.changed() => {}
+            () = sleep(left), if !left.is_zero() => {}
+            () = &mut running, if !left.is_zero() || has_exited => return,
         }
-        sleep(left).await;
     }
-    if shared.spool.borrow().has_exited {
-        return pending().await;
-    }
-    shared.spool.borrow_mut().untold = Some(End::LeaseExpired);
-    shared.changed.notify_one();
 }
 
 impl Child {
     pub fn extend(&self, deadline: BootTime) {
-        self.deadline.send_replace(deadline);
+        self.shared.deadline.send_replace(deadline);
     }
 
     pub fn kill(&mut self) {
@@ -162,14 +153,14 @@ impl Child {
         self.shared.upload_wanted.notify_one();
     }
 
-    /// How the process has ended since the last call.
-    pub fn take_end(&self) -> Option<End> {
-        self.shared.spool.borrow_mut().untold.take()
+    /// Whether the process has reported an exit since the last call.
+    pub fn take_exit(&self) -> bool {
+        std::mem::take(&mut self.shared.spool.borrow_mut().is_exit_untold)
     }
 
     pub fn has_news(&self) -> bool {
         let spool = self.shared.spool.borrow();
-        spool.untold.is_some() || self.sent < spool.lines.len()
+        spool.is_exit_untold || self.sent < spool.lines.len()
     }
 
     pub fn last_sequence(&self) -> u64 {

@@ -42,6 +42,8 @@ pub enum Target {
     AnyNode,
     LeaderAndFollower,
     TwoFollowers,
+    /// So many followers that the leader has no majority.
+    MostFollowers,
     /// The largest minority that includes the leader.
     Minority,
     Majority,
@@ -108,6 +110,8 @@ pub static KINDS: &[Kind] = &[
     kind("kill_follower", Target::Follower, Action::Kill),
     kind("kill_majority", Target::Majority, Action::Kill),
     kind("kill_all", Target::AllNodes, Action::Kill),
+    Kind { weight: 2, ..alone("outage", Target::AllNodes, Action::Kill) },
+    Kind { weight: 2, ..alone("outage_of_followers", Target::MostFollowers, Action::Kill) },
     Kind { lasts_ms: 0..=100, ..kind("blink_leader", Target::Leader, Action::Kill) },
     alone("dead_leader", Target::Leader, Action::KillForLong),
     kind("vanished_leader", Target::Leader, Action::Vanish),

@@ -1,8 +1,8 @@
 //! The program of test jobs. It records when it runs, so that tests know which attempts ran at the same time.
 //!
-//! `witness DIR --for-ms N` takes the lock `DIR/JOB.lock`. It appends `start`, a `beat` every 10 ms, and `end` to
+//! `witness DIR --for-ms N` appends `start`, a `beat` every 10 ms, and `end` to
 //! `DIR/witness-JOB.jsonl`, as lines of a history with times of `CLOCK_MONOTONIC`. It also prints lines from a seed on
-//! both streams. If another attempt has the lock, it appends `refused`. As a warm process, it does all that for each attempt.
+//! both streams. As a warm process, it does all that for each attempt.
 //!
 //! `witness DIR --train` instead records which checkpoint it finds, and writes new ones until it gets SIGTERM.
 
@@ -24,12 +24,9 @@ use cluster_tests::{
     history::{Body, Content, Mark, MarkKind, Note, Record, Training, Version, now_ns, seeded::Lines},
     workload::training,
 };
-use nix::{
-    fcntl::{Flock, FlockArg},
-    sys::{
-        signal::{SigSet, Signal},
-        socket::{MsgFlags, recv, send},
-    },
+use nix::sys::{
+    signal::{SigSet, Signal},
+    socket::{MsgFlags, recv, send},
 };
 use serde::Deserialize;
 use serde_json::json;
@@ -39,13 +36,11 @@ const BEAT_INTERVAL: Duration = Duration::from_millis(10);
 const WRITE_DURATION: Duration = Duration::from_millis(300);
 /// How long a checkpoint stays complete before the next one overwrites it.
 const STEP_DURATION: Duration = Duration::from_millis(1_100);
-/// The exit code if another attempt has the lock.
-const LOCK_TAKEN_EXIT_CODE: u8 = 99;
 
 #[derive(Debug, Parser)]
 #[command(about = "A job that records when it runs")]
 struct Options {
-    /// The folder for the lock and the records
+    /// The folder for the records
     dir: PathBuf,
     /// How many milliseconds the job runs
     #[arg(long, default_value_t = 0)]
@@ -113,12 +108,6 @@ fn exchange(socket: RawFd, answer: &str) -> anyhow::Result<Option<NextAttempt>> 
 
 /// Runs one attempt, and returns its exit code.
 fn attempt(options: &Options, mut witness: Witness) -> anyhow::Result<u8> {
-    let lock = File::create(options.dir.join(format!("{}.lock", witness.job)))?;
-    let Ok(_lock) = Flock::lock(lock, FlockArg::LockExclusiveNonblock) else {
-        witness.mark(MarkKind::Refused)?;
-        return Ok(LOCK_TAKEN_EXIT_CODE);
-    };
-
     witness.mark(MarkKind::Start)?;
     let begun = Instant::now();
     // If the output pipe breaks, keep running without it, as a job that rarely prints would.

@@ -7,11 +7,10 @@
 //!
 //! - An attempt runs on the worker and under the fence that the event `job_scheduled` names.
 //! - No process of a job runs after the cluster has reported the job's end. Either the agent has seen all processes
-//!   end, or the lease has expired, and the agent kills the processes before that. There is one exception, as in
+//!   end, or the lease has expired, and the processes are frozen before that. There is one exception, as in
 //!   [`overlap`]: processes on a frozen machine live on for a moment when the machine wakes up.
 //! - A job ends as its process did. Jobs with a known run time exit with code 0, and no fault may use up all their
-//!   attempts. So they end as `Succeeded`, or as `Cancelled` if a client asked for that. A witness that finds its lock
-//!   taken exits with code 99.
+//!   attempts. So they end as `Succeeded`, or as `Cancelled` if a client asked for that.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -24,9 +23,6 @@ use super::{
     transitions::JobStatus,
 };
 use crate::history::{Body, Evidence, JobState, Mark, MarkKind, Note, RecordIndex, Reply, Request, WITNESS_PREFIX};
-
-/// The exit code of a witness that found its lock taken.
-const LOCK_TAKEN_EXIT_CODE: i32 = 99;
 
 /// An observation of a job that has ended.
 #[derive(Clone, Copy, Debug)]
@@ -92,7 +88,7 @@ fn check_assignments(evidence: &Evidence, judge: &mut Judge<'_>, marks: &BTreeMa
     for (job, marks) in marks {
         for &(at, t_ns, mark) in marks {
             // Count each attempt once, by its first mark.
-            if !matches!(mark.mark, MarkKind::Start | MarkKind::Refused) {
+            if mark.mark != MarkKind::Start {
                 continue;
             }
             judged += 1;
@@ -227,11 +223,6 @@ impl End {
                 "and its witness never came to its end".to_owned()
             }
             JobState::Succeeded if self.code.is_none_or(|code| code == Some(0)) => return None,
-            JobState::Failed
-                if wrote(MarkKind::Refused) && self.code.is_none_or(|code| code == Some(LOCK_TAKEN_EXIT_CODE)) =>
-            {
-                return None;
-            }
             _ => match self.code {
                 Some(Some(code)) => format!("with exit code {code}, and was made to end with 0"),
                 _ => "and was made to end with exit code 0".to_owned(),

@@ -226,6 +226,11 @@ impl Reader {
                 }
                 None
             }
+            Part::Remark => {
+                self.next = sequence + 1;
+                (skipped > 0)
+                    .then(|| Problem { before, text: format!("sequences {next} to {} are missing", sequence - 1) })
+            }
             Part::Damaged { text } => {
                 self.next = sequence + 1;
                 problem(at, format!("sequence {sequence} is damaged: {text:?}"))
@@ -291,6 +296,7 @@ impl Contents {
         let (stream, first, count) = match part.part {
             Part::Lines { stream, first, count } => (stream, first, count),
             Part::Gap { lost } => (0, lost, 1),
+            Part::Remark => (0, u64::MAX, 1),
             Part::Damaged { .. } => return None,
         };
         if part.sequence.saturating_add(count) > MAX_SEQUENCE {

@@ -95,7 +95,6 @@ fn run_periods(evidence: &Evidence) -> HashMap<&str, Vec<RunPeriod>> {
             if mark.mark == MarkKind::Start {
                 periods.insert(mark.attempt, RunPeriod { start: at, from_ns: t_ns, last: at, to_ns: t_ns });
             } else if let Some(period) = periods.get_mut(&mark.attempt)
-                && mark.mark != MarkKind::Refused
                 && !timeline::within(&wakes, &mark.worker, t_ns)
             {
                 period.last = at;

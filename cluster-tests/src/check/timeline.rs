@@ -51,7 +51,7 @@ pub fn faults(evidence: &Evidence) -> (Vec<FaultPeriod<'_>>, Vec<RecordIndex>) {
 }
 
 /// The times (from, to) for which each worker's machine was frozen.
-pub fn frozen(evidence: &Evidence) -> HashMap<&str, Vec<(u64, u64)>> {
+fn frozen(evidence: &Evidence) -> HashMap<&str, Vec<(u64, u64)>> {
     let mut frozen: HashMap<&str, Vec<(u64, u64)>> = HashMap::new();
     for period in faults(evidence).0.iter().filter(|period| period.fault.effect == Effect::Freeze) {
         for worker in &period.fault.workers {

@@ -304,14 +304,12 @@ pub struct Mark {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MarkKind {
-    /// The attempt has taken the job's lock and begins.
+    /// The attempt begins.
     Start,
     /// The attempt still runs.
     Beat,
     /// The attempt is done.
     End,
-    /// The attempt found the lock taken by another attempt, and ends.
-    Refused,
 }
 
 /// See [`Note::LogFrom`].
@@ -353,6 +351,8 @@ pub enum Part {
         /// How many lines are lost; 0 if the number is unknown.
         lost: u64,
     },
+    /// The agent's line about a freeze or a thaw.
+    Remark,
     /// An entry that is not a seeded line of this attempt, or a corrupt line.
     Damaged {
         /// The beginning of the entry.

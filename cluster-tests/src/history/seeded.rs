@@ -63,6 +63,7 @@ impl PartBuilder {
             Entry::Gap(lost) => Part::Gap { lost },
             Entry::Line(stream, bytes) => match self.lines.number(stream, bytes) {
                 Some(first) => Part::Lines { stream, first, count: 1 },
+                None if bytes.starts_with(b"hodei: frozen") || bytes.starts_with(b"hodei: thawed") => Part::Remark,
                 None => Part::Damaged { text: String::from_utf8_lossy(&bytes[..bytes.len().min(200)]).into_owned() },
             },
         };

@@ -31,6 +31,11 @@ const fn long_and_alone(name: &'static str, begin: fn(&mut World, &mut SmallRng)
     Kind { alone: true, lasts_ms: 18_000..=22_000, ..kind(name, begin) }
 }
 
+/// A loss of the majority that outlasts all leases, and must cost no attempt.
+const fn outage(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
+    Kind { alone: true, lasts_ms: 10_000..=12_000, ..kind(name, begin) }
+}
+
 pub(super) const KINDS: &[Kind] = &[
     kind("kill_leader", |world, _| Some(kill(world, &[leader(world)?], &[]))),
     kind("kill_follower", |world, rng| Some(kill(world, &[follower(world, rng)?], &[]))),
@@ -39,6 +44,14 @@ pub(super) const KINDS: &[Kind] = &[
         Some(kill(world, &majority, &rest))
     }),
     kind("kill_all", |world, _| Some(kill(world, &all_nodes(world)?, &[]))),
+    outage("outage", |world, _| Some(kill(world, &all_nodes(world)?, &[]))),
+    outage("outage_of_followers", |world, _| {
+        // The leader survives, and keeps its term.
+        let leader = leader(world)?;
+        let mut followers = all_nodes(world)?;
+        followers.retain(|node| *node != leader);
+        Some(kill(world, &followers, &[leader]))
+    }),
     kind("blink_leader", |world, _| Some(blink(world, leader(world)?))),
     kind("blink_all", |world, _| {
         let nodes = all_nodes(world)?;

@@ -54,7 +54,7 @@ async fn jobs_go_on_request_and_by_the_settings() {
     assert_eq!(names(&cli).await, ["held", "new"]);
     assert_eq!(
         cli.json(&["cluster", "retention", "--age", "1s"]).await,
-        serde_json::json!({"age_ms": 1_000, "count": 1})
+        serde_json::json!({"age_ms": 1_000, "count": 1, "when_full": "refuse"})
     );
     until_used(&cluster, MIB / 2).await;
 }
@@ -84,7 +84,7 @@ async fn no_result_goes_for_the_files_of_a_former_schedule_or_for_what_cannot_fi
 }
 
 #[tokio::test]
-async fn a_refused_upload_frees_the_oldest_bytes_and_users_learn_why() {
+async fn results_stay_and_stop_their_owner_until_an_administrator_allows_their_removal() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = with_six_mib(&dir).await;
     let cli = cluster.cli();
@@ -94,12 +94,47 @@ async fn a_refused_upload_frees_the_oldest_bytes_and_users_learn_why() {
     }
     fs::write(cluster.dir().join("taker.toml"), "name = 'taker'\nrun = 'true'\ninputs = ['needed']\n").unwrap();
     cli.ok(&["job", "submit", "--hold", "-f", "taker.toml"]).await;
-    fs::write(cluster.dir().join("input"), "small").unwrap();
+
+    // Uploads are refused, and only jobs with outputs wait.
+    let is_refused = || async { cli.json(&["cluster", "space"]).await[0]["over_share"] == true };
+    wait::until_true("the user is over the share", WAIT_TIMEOUT, is_refused).await;
+    fs::write(cluster.dir().join("input"), rand::random_iter::<u8>().take(100_000).collect::<Vec<_>>()).unwrap();
     let submit = ["job", "submit", "--name", "sender", "--hold", "--input-file", "input", "--", "true"];
+    assert!(cli.run(&submit).await.stderr.contains("an equal share is 3 MiB"));
+
+    let waiting = cluster.submit(&["--name", "waiting", "--output-file", "r"], &["touch", "r"]).await;
+    cli.ok(&["job", "run", "--name", "plain", "--", "true"]).await;
+    assert_eq!(cli.json(&["job", "explain", &waiting]).await["blocker"], "space");
+
+    cli.ok(&["cluster", "retention", "--when-full", "remove"]).await;
     cli.clone().request_timeout(WAIT_TIMEOUT).ok(&submit).await;
-    assert_eq!(names(&cli).await, ["sender", "taker", "newer", "needed", "silent"]);
+    cluster.wait_state(&waiting, "Succeeded").await;
+    assert_eq!(names(&cli).await, ["sender", "plain", "waiting", "taker", "newer", "needed", "silent"]);
     assert!(cli.run(&["job", "logs", "oldest"]).await.stderr.contains("log_space was used up"));
     assert!(cli.run(&["doctor", "--output", "quiet"]).await.text().contains("removed_early"));
+}
+
+#[tokio::test]
+async fn sent_files_go_before_any_job_and_a_refused_submission_sends_none() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = with_six_mib(&dir).await;
+    let cli = cluster.cli().request_timeout(WAIT_TIMEOUT);
+    let new_input = || {
+        fs::write(cluster.dir().join("input"), rand::random_iter::<u8>().take(2 << 20).collect::<Vec<_>>()).unwrap();
+    };
+
+    new_input();
+    let typo = cli.run(&["job", "submit", "--secret", "typo=T", "--input-file", "input", "--", "true"]).await;
+    assert!(typo.stderr.contains("typo"), "{}", typo.stderr);
+    assert_eq!(cli.json(&["cluster", "space"]).await, serde_json::json!([]));
+
+    keep(&cli, "result", 1).await;
+    for name in ["first", "second", "third", "fourth"] {
+        new_input();
+        cli.ok(&["job", "run", "--name", name, "--input-file", "input", "--", "true"]).await;
+    }
+    assert_eq!(names(&cli).await, ["fourth", "third", "second", "first", "result"]);
+    assert!(cli.run(&["job", "retry", "first"]).await.stderr.contains("were removed to free disk space"));
 }
 
 #[tokio::test]

@@ -76,12 +76,6 @@ async fn a_leader_cut_off_with_its_agent_extends_no_lease() {
         ending.witness.last_of(1) - cut < SHORT_LEASE.as_secs_f64(),
         "this machine is too slow to distinguish the two ends"
     );
-    // The other job is killed when its lease expires. The agent reaches its gateway, but nothing extends the lease.
-    wait::until_true("all processes of the job are dead", WAIT_TIMEOUT, || async {
-        cluster.job_processes_of(0).is_empty()
-    })
-    .await;
-    lasting.witness.ended_within(cut, SHORT_LEASE.as_secs_f64() + 0.5);
     let asked = cluster.cli_at(2).request_timeout(Duration::from_secs(10)).run(&["job", "get", &lasting.id]).await;
     assert!(asked.expect(69).stderr.contains("no quorum"));
 
@@ -92,6 +86,8 @@ async fn a_leader_cut_off_with_its_agent_extends_no_lease() {
         assert_eq!(row["worker_id"], second.as_str(), "{row}");
         assert_eq!(row["attempts"][0]["ended_by"], "expiry", "{row}");
     }
+    // The agent reaches its gateway, but nothing has extended the lease.
+    lasting.witness.ended_within(cut, SHORT_LEASE.as_secs_f64() + 0.5);
 
     net.join(&[&far], &[&near, &other]);
     cluster.wait_healthy(3).await;

@@ -73,7 +73,7 @@ async fn nothing_is_left_of(cluster: &Cluster, agent: usize) {
 }
 
 #[tokio::test]
-async fn a_stopped_agents_job_dies_at_its_deadline_and_only_then_runs_elsewhere() {
+async fn a_stopped_agents_job_freezes_at_its_deadline_and_only_then_runs_elsewhere() {
     let mut cluster = Cluster::one().await;
     let first = cluster.agent(&[0], &[]).await;
     let job = Job::start(&cluster, "job", &["--lost-after", "10s"], 0).await;
@@ -81,12 +81,9 @@ async fn a_stopped_agents_job_dies_at_its_deadline_and_only_then_runs_elsewhere(
     job.witness.beats().await;
     let stopped = now();
     cluster.agents[first].freeze();
-    let is_dead = || async { cluster.job_processes_of(first).is_empty() };
-    wait::until_true("all processes of the job are dead while the agent is stopped", WAIT_TIMEOUT, is_dead).await;
-    let died = job.witness.last_of(1);
-    job.witness.ended_within(stopped, LEASE_SECS + 0.5);
     job.witness.attempts(2).await;
-    assert!(job.witness.first_of(2) > died, "the second attempt starts after the end of the first");
+    job.witness.ended_within(stopped, LEASE_SECS + 0.5);
+    assert!(!cluster.job_processes_of(first).is_empty(), "the first attempt is frozen");
     job.witness.beats().await;
     cluster.agents[first].thaw();
     // The agent continues, sends its late reports, and takes jobs again.
@@ -281,30 +278,28 @@ async fn an_outage_of_all_nodes_kills_no_job_and_loses_no_line_and_no_result() {
 }
 
 #[tokio::test]
-async fn an_agent_that_reaches_only_a_node_without_a_majority_gives_its_job_up_in_time() {
+async fn a_job_is_frozen_without_a_majority_and_continues_in_its_attempt() {
     let mut cluster = Cluster::start(3).await;
     cluster.lead(0).await;
-    let first = cluster.agent(&[2], &[]).await;
-    let job = Job::start(&cluster, "job", &["--lost-after", "10s"], 0).await;
     cluster.agent(&[0], &[]).await;
+    let job = Job::start(&cluster, "job", &["--lost-after", "10s"], 0).await;
     job.witness.beats().await;
+
+    // The leader keeps its term, and would have closed the lease by the end of the outage.
     let cut = now();
-    for node in [0, 1] {
-        cluster.nodes[node].freeze();
-    }
-    wait::until_true("all processes of the job are dead", WAIT_TIMEOUT, || async {
-        cluster.job_processes().is_empty()
-    })
-    .await;
+    cluster.nodes[1..].iter_mut().for_each(cluster_tests::Node::kill);
+    wait::until_true("the lease is long over", WAIT_TIMEOUT, || async { now() - cut > 2.0 * LEASE_SECS }).await;
     job.witness.ended_within(cut, LEASE_SECS + 0.5);
-    for node in [0, 1] {
-        cluster.nodes[node].thaw();
+    for node in [1, 2] {
+        cluster.nodes[node].restart().await;
     }
-    job.witness.attempts(2).await;
+
+    job.witness.beats().await;
     job.open_gate();
-    job.ends(&cluster, "Succeeded", 2).await;
-    let worker = cluster.agents[first].worker.clone();
-    cluster.wait_worker(&worker, |row| row["state"] == "Ready").await;
+    job.ends(&cluster, "Succeeded", 1).await;
+    job.log_is_whole(&cluster).await;
+    let stderr = cluster.cli().run(&["job", "logs", &job.id]).await.stderr;
+    assert!(stderr.contains("hodei: frozen") && stderr.contains("hodei: thawed after"), "{stderr}");
 }
 
 #[tokio::test]

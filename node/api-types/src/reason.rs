@@ -38,6 +38,7 @@ pub fn blocker_text(blocker: &str) -> &str {
         "limit" => "limit reached",
         "share" => "other queues or users go first (fair share)",
         "secret_source" => "the source of one of its secrets is down",
+        "space" => "no disk space for more of its owner's results",
         "cluster_full" => "the nodes are short of memory, so jobs start only as others end",
         "start_at" => "waiting for its start time",
         "barred" => "the suitable workers are restricted to other jobs",

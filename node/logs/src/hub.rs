@@ -174,6 +174,11 @@ impl Hub {
         self.space().is_used_up()
     }
 
+    /// The users whose files this node refuses.
+    pub fn over_share(&self) -> Vec<hodei_state::ids::UserId> {
+        self.space().with_shares(|shares| shares.over_share())
+    }
+
     pub fn usage(&self) -> Usage {
         self.space().usage()
     }

@@ -40,6 +40,7 @@ mod pack_files;
 pub mod pull;
 pub mod quorum;
 mod remote_range;
+mod shares;
 pub mod source;
 pub mod space;
 mod store;

@@ -3,12 +3,13 @@
 //! Each round deletes the files of removed jobs and then measures. Rounds are frequent while space is short and usage
 //! changes, so that a rejected upload can soon be retried.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use async_recursion::async_recursion as boxed;
+use hodei_scheduler::{Holding, Holdings};
 use hodei_state::{
     State,
-    ids::{JobId, Millis},
+    ids::{JobId, Millis, UserId},
 };
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -33,13 +34,15 @@ const ROUND_DELAY_FACTOR: u32 = 10;
 const FULL_ROUND_DELAY_FACTOR: u32 = 2;
 
 /// A node's report of its disk space to the leader.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Pressure {
     /// How many bytes must be freed by removing finished jobs.
     pub excess: u64,
     /// The state's time when the files of removed jobs were last deleted. `excess` reflects all removals until then.
     pub swept_at: Millis,
     pub refuses_files: bool,
+    /// The users whose files this node refuses.
+    pub over_share: Vec<UserId>,
 }
 
 /// Deletes the files of removed jobs ("sweeps"), measures disk usage and publishes it in `pressure`, until the node
@@ -70,7 +73,10 @@ pub async fn run(bundles: Bundles, limit: Option<u64>, pressure: Arc<Mutex<Press
             let rejected_bytes = hub.space().rejected_bytes();
             let measurement = blocking(move || measure(&thread_hub, rejected_bytes.unwrap_or(0), limit)).await;
             match measurement {
-                Ok(excess) => *pressure.lock() = Pressure { excess, swept_at, refuses_files: rejected_bytes.is_some() },
+                Ok(excess) => {
+                    let refuses_files = rejected_bytes.is_some();
+                    *pressure.lock() = Pressure { excess, swept_at, refuses_files, over_share: hub.over_share() };
+                }
                 Err(error) => tracing::warn!(%error, "cannot measure the logs"),
             }
             hub.set_full(pressure.lock().excess > 0);
@@ -87,6 +93,7 @@ pub async fn run(bundles: Bundles, limit: Option<u64>, pressure: Arc<Mutex<Press
                 // Growing by 0 bytes only refreshes the free disk space.
                 let _ = blocking(move || Ok(space.grow(0, 0))).await;
                 bundles.unpin_recorded();
+                bundles.end_reservations();
 
                 let has_new_removals = swept_removals != removals();
                 let has_run_out = hub.space().has_run_out();
@@ -104,7 +111,8 @@ pub async fn run(bundles: Bundles, limit: Option<u64>, pressure: Arc<Mutex<Press
 /// Whether logs and bundles have reached their limit, or the disk is nearly full.
 fn is_short_of_space(hub: &Hub) -> bool {
     let usage = hub.usage();
-    usage.used >= usage.limit || hub.is_disk_short() || hub.is_full() || hub.is_space_used_up()
+    let is_tight = hub.space().with_shares(|shares| shares.is_tight());
+    usage.used >= usage.limit || is_tight || hub.is_disk_short() || hub.is_full() || hub.is_space_used_up()
 }
 
 /// How long to wait after a round that took `round_time`.
@@ -137,9 +145,20 @@ fn measure(hub: &Hub, rejected_bytes: u64, limit: Option<u64>) -> io::Result<u64
 
     let (total_bytes, running_bytes) = count_bytes(hub, is_unfinished)?;
     let mut usage = Usage { used: total_bytes, running: running_bytes, limit: disk.limit(limit), largest: None };
-    if total_bytes >= usage.limit || disk.is_nearly_full() {
-        usage.largest = largest_job(hub, &state)?;
+    let capacity = disk.capacity(total_bytes, limit);
+
+    // Finding out who holds what reads all ended jobs, so a node with plenty of space counts everything as kept.
+    let mut kept = BTreeMap::from([(None, total_bytes - running_bytes)]);
+    if total_bytes >= capacity / 4 || disk.is_nearly_full() {
+        let is_here = |item: &Holding<'_>| item.piece.is_none_or(|piece| state.holders(piece).contains(&hub.node()));
+        let holdings: Vec<_> = Holdings::of(&state, state.stamp()).items.into_iter().filter(is_here).collect();
+        kept = kept_bytes(hub, &holdings, total_bytes - running_bytes);
+        if total_bytes >= usage.limit || disk.is_nearly_full() {
+            usage.largest = largest_job(hub, &state, &holdings)?;
+        }
     }
+    let kept_total: u64 = kept.values().sum();
+    hub.space().with_shares(|shares| shares.record_measurement(capacity, kept));
     let incoming_bytes = hub.space().record_usage(usage);
 
     // Stray parts may never become a bundle, so they displace no job. They count only while the limit holds up an upload
@@ -154,22 +173,30 @@ fn measure(hub: &Hub, rejected_bytes: u64, limit: Option<u64>) -> io::Result<u64
     // than all running logs together.
     let frees_for_held_log = stored_bytes > running_bytes && hub.space().held().into_iter().any(is_unfinished);
     let wanted_bytes = if frees_for_held_log { rejected_bytes.max(disk.headroom()) } else { rejected_bytes };
-    let excess_if_all_removable = disk.excess(counted_bytes, 0, wanted_bytes, limit);
-    if excess_if_all_removable == 0 {
-        return Ok(0);
-    }
-
-    let needed_bytes = unremovable_bundle_bytes(hub, &state).saturating_sub(stray_bytes);
-    let unremovable_bytes = needed_bytes.min(stored_bytes) + incoming_bytes;
+    let unremovable_bytes = kept_total.saturating_sub(stray_bytes).min(stored_bytes) + incoming_bytes;
     Ok(disk.excess(counted_bytes, unremovable_bytes, wanted_bytes, limit))
 }
 
-/// The bytes of this node's bundles that would remain if all finished jobs were removed. Blocking.
-fn unremovable_bundle_bytes(hub: &Hub, state: &State) -> u64 {
-    let pinned = state.pinned_bundles();
-    let held = state.bundles_held(|holders| holders.contains(&hub.node()));
-    let freeable = held.filter(|bundle| !pinned.contains(&bundle.info.digest)).map(|bundle| bundle.info.size).sum();
-    bytes_in(&hub.store().dir().join(bundles::DIRECTORY)).unwrap_or_default().saturating_sub(freeable)
+/// Each user's part of the `stored_bytes` that no removal frees. Blocking.
+fn kept_bytes(hub: &Hub, holdings: &[Holding<'_>], stored_bytes: u64) -> BTreeMap<Option<UserId>, u64> {
+    let bundle_bytes = bytes_in(&hub.store().dir().join(bundles::DIRECTORY)).unwrap_or_default();
+    let sum = |wanted: &dyn Fn(&Holding<'_>) -> bool| {
+        holdings.iter().filter(|item| wanted(item)).fold(0, |sum: u64, item| sum.saturating_add(item.bytes))
+    };
+
+    // The state does not know the logs' size on this disk. Divide that size as the estimates are divided.
+    let log_bytes = u128::from(stored_bytes.saturating_sub(bundle_bytes));
+    let estimated_log_bytes = u128::from(sum(&|item| item.piece.is_none())).max(log_bytes).max(1);
+    let scale = |bytes: u64| u64::try_from(u128::from(bytes) * log_bytes / estimated_log_bytes).unwrap_or(bytes);
+
+    let mut kept = BTreeMap::<_, u64>::new();
+    for item in holdings.iter().filter(|item| item.is_kept) {
+        *kept.entry(item.owner).or_default() += if item.piece.is_some() { item.bytes } else { scale(item.bytes) };
+    }
+
+    // Partial uploads and copies that the state has not recorded yet.
+    *kept.entry(None).or_default() += bundle_bytes.saturating_sub(sum(&|item| item.piece.is_some()));
+    kept
 }
 
 /// The bytes of all logs and bundles, and of the running logs among them. Blocking.
@@ -182,8 +209,11 @@ fn count_bytes(hub: &Hub, is_unfinished: impl Fn(JobId) -> bool) -> io::Result<(
 }
 
 /// The job or array whose logs and bundles take the most of this node's disk. Blocking.
-fn largest_job(hub: &Hub, state: &State) -> io::Result<Option<(JobId, u64)>> {
-    let mut sizes = state.bundle_bytes_on(hub.node());
+fn largest_job(hub: &Hub, state: &State, holdings: &[Holding<'_>]) -> io::Result<Option<(JobId, u64)>> {
+    let mut sizes = BTreeMap::<JobId, u64>::new();
+    for (job, piece) in holdings.iter().filter_map(|item| item.job.zip(item.piece)) {
+        *sizes.entry(job).or_default() += piece.info.size;
+    }
     for (job, bytes) in hub.store().bytes_of(|_| true)? {
         *sizes.entry(state.task(job).map_or(job, |(array, _)| array)).or_default() += bytes;
     }

@@ -2,8 +2,8 @@
 //! only they remain, no long log grows and the cluster accepts no new work.
 //!
 //! A node whose logs have reached their limit, or whose disk is almost full, rejects second copies. If logs fill the
-//! disk, the node reports how many bytes must be freed, and the leader removes old jobs when too few members have space
-//! (`leader::retention` in the server). If the files of unfinished jobs fill the limit, uploads are rejected.
+//! disk, the node reports how many bytes must be freed, and the leader frees them when too few members have space
+//! (`leader::retention` in the server). If bytes that no removal frees fill the limit, [`Shares`] decides.
 //!
 //! A shortage should affect the job that causes it. So the logs of running jobs do not count towards the limit: they
 //! neither displace finished jobs nor block uploads. Only the disk bounds them. From left to right, as it fills:
@@ -23,12 +23,18 @@ use std::{
     time::Duration,
 };
 
-use hodei_state::ids::JobId;
+use hodei_state::{
+    files::Digest,
+    ids::{JobId, UserId},
+};
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::file::blocking;
+use super::{
+    file::blocking,
+    shares::{Sender, Shares},
+};
 
 /// The percentage of the disk that must be free for a node to accept copies.
 pub const MIN_FREE_PERCENT: u64 = 5;
@@ -99,16 +105,21 @@ impl Disk {
         let limit = self.limit(limit);
         let removable = used - unremovable;
 
-        // If the unremovable bytes alone exceed the limit, apply the whole limit to the removable ones.
-        let allowance = if unremovable < limit { limit - unremovable } else { limit };
+        // The removable bytes may always take a tenth of the limit, or results would displace all other history.
+        let allowance = limit.saturating_sub(unremovable).max(limit / 10);
         let over_limit = if removable >= allowance { removable - allowance / 10 * 9 } else { 0 };
 
         let lacking = (self.reserve() + wanted).saturating_sub(self.free);
-        let admits_upload = wanted > 0 && unremovable < limit && lacking <= removable;
+        let admits_upload = wanted > 0 && lacking <= removable;
         let helps = admits_upload || (self.is_full() && removable >= self.reserve());
         let over_disk = if lacking > 0 && helps { lacking + self.size / 200 } else { 0 };
 
         over_limit.max(over_disk).min(removable)
+    }
+
+    /// The most that logs and bundles can take, if they have `used` bytes now.
+    pub(crate) fn capacity(self, used: u64, limit: Option<u64>) -> u64 {
+        self.limit(limit).min((used + self.free).saturating_sub(self.reserve()))
     }
 
     pub(crate) fn limit(self, configured: Option<u64>) -> u64 {
@@ -165,6 +176,7 @@ struct Budget {
     is_at_raft_reserve: bool,
     /// The result of the last disk check.
     disk: Disk,
+    shares: Shares,
 }
 
 impl Budget {
@@ -177,33 +189,54 @@ impl Budget {
         Err(io::Error::new(io::ErrorKind::FileTooLarge, reason))
     }
 
-    /// Reserves space for the rest of a bundle of which `present` bytes are already stored.
+    /// Reserves space for the rest of a bundle or a part of which `offset` bytes are already stored.
     ///
     /// The last bundle may overshoot the limit, as a log may. Otherwise usage would stay just below the limit, no old
     /// job would be removed, and large bundles would be rejected forever.
-    fn claim(&mut self, disk: Disk, size: u64, present: u64) -> io::Result<()> {
+    fn claim(&mut self, disk: Disk, sender: &Sender, size: u64, offset: u64) -> io::Result<()> {
         let limit = disk.limit(self.limit);
         let full = |reason: String| Err(io::Error::new(io::ErrorKind::StorageFull, reason));
-        self.check_fit(disk, size)?;
+        let present = sender.part.earlier_bytes.saturating_add(offset);
+        let missing = size - offset;
+        self.check_fit(disk, present.saturating_add(missing))?;
 
-        if (self.used + self.claimed).saturating_sub(present) >= limit {
+        // Once results fill the space, no removal will make room. The shares then take the place of the limit.
+        let is_admitted = self.shares.has_reservation(sender);
+        if !is_admitted && let Some((held, share)) = self.shares.refusal(sender) {
+            self.has_run_out = true;
+            return full(format!(
+                "it is nearly full, and you hold {} MiB of it, where an equal share is {} MiB; \
+                 `hodei-node cluster space` shows which jobs to download and remove",
+                held >> 20,
+                share >> 20
+            ));
+        }
+        if !is_admitted && !self.shares.is_tight() && (self.used + self.claimed).saturating_sub(present) >= limit {
             self.is_used_up = true;
             self.has_run_out = true;
-            self.refused = Some((size - present, Instant::now()));
+            self.refused = Some((missing, Instant::now()));
             if present > 0 {
                 self.interrupted_at = Some(Instant::now());
             }
             return full(format!("logs and files have used up its log_space of {} MiB", limit >> 20));
         }
-        let needed = self.claimed + size - present;
-        let disk_after = Disk { free: disk.free.saturating_sub(needed), ..disk };
-        if disk_after.is_full() {
+
+        // Only an agent knows how much will follow. A user's figure is the size before compression and deduplication.
+        let later = if sender.is_job && !is_admitted { sender.later_bytes(size) } else { 0 };
+        let needed = (self.claimed + missing).saturating_add(later);
+        let reserved = if sender.owner.is_some() { self.shares.reserved_before(sender) } else { 0 };
+        let is_full_after = |bytes: u64| Disk { free: disk.free.saturating_sub(bytes), ..disk }.is_full();
+        if is_full_after(needed) {
             self.has_run_out = true;
             self.refused = Some((needed, Instant::now()));
             return full(format!("its disk must keep {} MiB free", disk.reserve() >> 20));
         }
+        if is_full_after(needed.saturating_add(reserved)) {
+            return full("the rest of its disk is reserved for uploads that began earlier".to_owned());
+        }
 
-        self.claimed += size - present;
+        self.claimed += missing;
+        self.shares.add_incoming(sender.owner, missing);
         Ok(())
     }
 
@@ -239,10 +272,21 @@ impl Space {
     }
 
     /// See [`Budget::claim`]. Blocks. A refusal is `StorageFull`, or `FileTooLarge` if no removal would help.
-    pub fn claim(self: &Arc<Self>, size: u64, present: u64) -> io::Result<Claim> {
+    pub fn claim(self: &Arc<Self>, sender: &Sender, digest: Digest, size: u64, offset: u64) -> io::Result<Claim> {
         let disk = Disk::of(&self.dir)?;
-        self.budget.lock().claim(disk, size, present)?;
-        Ok(Claim { space: self.clone(), bytes: size - present })
+        let mut budget = self.budget.lock();
+        budget.claim(disk, sender, size, offset)?;
+        budget.shares.reserve(sender, digest, size);
+        Ok(Claim { space: self.clone(), owner: sender.owner, bytes: size - offset })
+    }
+
+    /// Like [`Self::claim`], for bytes without an owner that follow `earlier_bytes` of the same upload.
+    pub fn claim_after(self: &Arc<Self>, earlier_bytes: u64, bytes: u64) -> io::Result<Claim> {
+        self.claim(&Sender::after(earlier_bytes), Digest::default(), bytes, 0)
+    }
+
+    pub fn with_shares<T>(&self, access: impl FnOnce(&mut Shares) -> T) -> T {
+        access(&mut self.budget.lock().shares)
     }
 
     /// Fails with `FileTooLarge` if files of this size can never fit. Blocking.
@@ -294,7 +338,8 @@ impl Space {
     }
 
     pub fn is_used_up(&self) -> bool {
-        self.budget.lock().is_used_up
+        let budget = self.budget.lock();
+        budget.is_used_up && !budget.shares.is_tight()
     }
 
     pub fn set_limit(&self, limit: Option<u64>) {
@@ -305,10 +350,11 @@ impl Space {
     pub fn record_usage(&self, usage: Usage) -> u64 {
         *self.usage.lock() = usage;
 
-        let used = usage.used - usage.running;
         let mut budget = self.budget.lock();
-        *budget =
-            Budget { used, running: usage.running, is_used_up: used >= usage.limit, has_run_out: false, ..*budget };
+        budget.used = usage.used - usage.running;
+        budget.running = usage.running;
+        budget.is_used_up = budget.used >= usage.limit;
+        budget.has_run_out = false;
         budget.claimed
     }
 
@@ -330,6 +376,7 @@ impl Space {
 /// Disk space that is set aside, until it is spent or dropped.
 pub(crate) struct Claim {
     space: Arc<Space>,
+    owner: Option<UserId>,
     bytes: u64,
 }
 
@@ -344,12 +391,20 @@ impl Claim {
         self.bytes -= bytes;
         budget.claimed -= bytes;
         budget.used += bytes;
+
+        // New bytes count as kept until a measurement shows otherwise.
+        let was_tight = budget.shares.is_tight();
+        budget.shares.remove_incoming(self.owner, bytes);
+        budget.shares.add_kept(self.owner, bytes);
+        budget.has_run_out |= budget.shares.is_tight() && !was_tight;
     }
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        self.space.budget.lock().claimed -= self.bytes;
+        let mut budget = self.space.budget.lock();
+        budget.claimed -= self.bytes;
+        budget.shares.remove_incoming(self.owner, self.bytes);
     }
 }
 
@@ -368,6 +423,8 @@ pub(crate) fn bytes_in(dir: &Path) -> io::Result<u64> {
 
 #[cfg(test)]
 mod tests {
+    use hodei_proto::v1::PartUpload;
+
     use super::*;
 
     #[test]
@@ -383,8 +440,7 @@ mod tests {
     fn bundles_that_are_still_needed_cost_no_history() {
         let excess = |free, used, unremovable| Disk { free, size: 10_000 }.excess(used, unremovable, 0, Some(1_000));
         assert_eq!([excess(5_000, 1_100, 0), excess(5_000, 1_100, 900)], [200, 110]);
-        assert_eq!(excess(5_000, 1_100, 1_000), 0, "the limit stays exceeded without any job");
-        assert_eq!(excess(5_000, 2_000, 1_000), 100, "the rest exceeds it by itself");
+        assert_eq!([excess(5_000, 1_099, 1_000), excess(5_000, 2_000, 1_000)], [0, 910], "a tenth remains");
         assert_eq!([excess(400, 900, 800), excess(400, 900, 300)], [0, 150], "the disk is full below the limit");
     }
 
@@ -398,13 +454,56 @@ mod tests {
     fn a_bundle_may_cross_the_limit_but_leaves_the_reserve_of_the_disk() {
         let disk = Disk { free: 2_000, size: 10_000 };
         let mut budget = Budget { limit: Some(1_000), ..Budget::default() };
-        assert_eq!(budget.claim(disk, 1_001, 0).unwrap_err().kind(), io::ErrorKind::FileTooLarge);
-        assert!(budget.claim(disk, 900, 0).is_ok());
-        assert!(budget.claim(disk, 700, 0).unwrap_err().to_string().contains("its disk must keep"));
-        assert!(budget.claim(disk, 500, 0).is_ok());
-        assert!(budget.claim(disk, 1, 0).unwrap_err().to_string().contains("used up"));
+        assert_eq!(budget.claim(disk, &Sender::default(), 1_001, 0).unwrap_err().kind(), io::ErrorKind::FileTooLarge);
+        assert!(budget.claim(disk, &Sender::default(), 900, 0).is_ok());
+        assert!(budget.claim(disk, &Sender::default(), 700, 0).unwrap_err().to_string().contains("its disk must keep"));
+        assert!(budget.claim(disk, &Sender::default(), 500, 0).is_ok());
+        assert!(budget.claim(disk, &Sender::default(), 1, 0).unwrap_err().to_string().contains("used up"));
         (budget.used, budget.claimed) = (1_300, 0);
-        assert!(budget.claim(disk, 500, 400).is_ok(), "it resumes");
+        assert!(budget.claim(disk, &Sender::default(), 500, 400).is_ok(), "it resumes");
+    }
+
+    fn sender(user: u128, is_job: bool, part: PartUpload) -> Sender {
+        Sender { owner: Some(UserId(user)), is_job, part }
+    }
+
+    #[test]
+    fn only_a_user_above_an_equal_share_is_refused_and_running_jobs_have_a_reserve() {
+        let disk = Disk { free: 5_000, size: 10_000 };
+        let accepted = |kept_by_first| {
+            let mut budget = Budget { limit: Some(1_000), used: kept_by_first + 50, ..Budget::default() };
+            budget.shares.record_measurement(1_000, [(Some(UserId(1)), kept_by_first), (Some(UserId(2)), 50)].into());
+            let senders = [(1, false), (1, true), (2, false), (3, false)];
+            senders.map(|(user, is_job)| budget.claim(disk, &sender(user, is_job, PartUpload::default()), 1, 0).is_ok())
+        };
+
+        assert_eq!(accepted(700), [true; 4]);
+        assert_eq!(accepted(750), [false, true, true, true]);
+        assert_eq!(accepted(850), [false, false, true, true]);
+        assert_eq!(accepted(1_500), [false, false, true, true], "beyond the limit");
+    }
+
+    #[test]
+    fn an_upload_in_parts_leaves_the_disk_to_those_that_began_earlier() {
+        let mut budget = Budget::default();
+        budget.shares.record_measurement(5_000, BTreeMap::new());
+        let send = |budget: &mut Budget, free, upload_id, earlier_bytes| {
+            let sender = sender(1, true, PartUpload { bundle_bytes: 0, earlier_bytes, upload_id, total_bytes: 1_000 });
+            let is_accepted = budget.claim(Disk { free, size: 10_000 }, &sender, 100, 0).is_ok();
+            if is_accepted {
+                budget.shares.reserve(&sender, [0; 32], 100);
+                budget.shares.remove_incoming(sender.owner, std::mem::take(&mut budget.claimed));
+            }
+            is_accepted
+        };
+
+        assert!(!send(&mut budget, 1_499, 1, 0), "only some of its parts fit");
+        assert!(send(&mut budget, 2_000, 1, 0));
+        assert!(!send(&mut budget, 1_900, 2, 0));
+        assert!(send(&mut budget, 1_900, 1, 100));
+
+        budget.shares.end_reservations(|_| true);
+        assert!(send(&mut budget, 1_800, 2, 0));
     }
 
     #[test]
@@ -427,7 +526,7 @@ mod tests {
             assert!(len > size / 3 * 2 && disk(len).is_nearly_full(), "{len} of {size}");
             assert!(budget.grow(disk(len), MIB, 1_000), "a smaller log grows");
             assert!(budget.refused.is_none(), "no history goes");
-            budget.claim(disk(len), size.min(100 * MIB) / 50, 0).unwrap();
+            budget.claim(disk(len), &Sender::default(), size.min(100 * MIB) / 50, 0).unwrap();
         }
     }
 

@@ -1,101 +1,148 @@
-//! Chooses finished work to remove early, when nodes run out of disk space for logs and files.
+//! Chooses what to remove early, when nodes run out of disk space for logs and files. In this order:
 //!
-//! The oldest work is removed first, until enough bytes are freed. The archive uses the same order. Work is kept if
-//! removing it would free nothing, if the newer work that is removed frees enough, or if unfinished work needs its
-//! outputs.
+//! 1. uploads that no job has used
+//! 2. the uploads of ended jobs, oldest first
+//! 3. archived work, oldest first
+//! 4. work without results: the oldest of the user who has most of it
+//! 5. work with results, in the same way, only if the administrator has chosen that
 //!
-//! Bytes are counted as if one node stored everything. A node that is still short of space afterwards asks again.
+//! [`Holdings`] says what is never removed. Bytes are counted as if one node stored everything. A node that is still
+//! short of space afterwards asks again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use hodei_state::{
     MAX_REMOVALS, State,
-    command::Command,
-    files::{BundleInfo, Digest},
-    ids::{JobId, Millis, PipelineId},
-    index::BundleUse,
-    job::Attempt,
+    command::{Command, RetentionCommand},
+    extensions::Extensions,
+    ids::{JobId, Millis},
+    retention::SPACE_LEVEL,
 };
 
-use crate::retention::{archived_before, remove_pipeline};
+use crate::{
+    holdings::{Holdings, Removal, UNUSED_UPLOAD_GRACE_MS, Work, WorkId, largest_owner_first, log_bytes},
+    retention::{archived_before, removals},
+};
 
-/// An upper bound on the disk overhead of a log line.
-const BYTES_PER_LINE: u64 = 32;
-/// The size that is assumed for a log whose real size was never reported, because its attempt was lost.
-const UNKNOWN_LOG_BYTES: u64 = 4_096;
+/// Uploads stay unless they make up this part of the request. Otherwise a cluster full of old logs would allow no retry.
+const MIN_UPLOADS_DIVISOR: u64 = 10;
 
 /// A request to free disk space.
 #[derive(Clone, Copy, Debug)]
 pub struct SpaceRequest {
     pub bytes: u64,
+    pub now: Millis,
     /// Only work that finished before this time may be removed.
     pub ended_before: Millis,
     /// Whether jobs and pipelines must be archived before they may be removed.
     pub awaits_archive: bool,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Work {
-    Job(JobId),
-    Pipeline(PipelineId),
-}
-
-/// The removals that free the requested space, or as much of it as possible. The caller proposes each command
-/// repeatedly until it changes nothing. Reads all finished jobs.
+/// The next commands that free space. The caller proposes each repeatedly until it changes nothing. Reads all finished
+/// jobs.
 #[must_use]
 pub fn free_disk_space(state: &State, request: SpaceRequest) -> Vec<Command> {
+    let holdings = Holdings::of(state, request.now);
+    if !holdings.unused_uploads.is_empty() {
+        let until = request.now.minus(UNUSED_UPLOAD_GRACE_MS);
+        let release = |bundles: &[_]| {
+            RetentionCommand::ReleaseUploads { bundles: bundles.to_vec(), until, extensions: Extensions::default() }
+                .into()
+        };
+        return holdings.unused_uploads.chunks(MAX_REMOVALS).map(release).collect();
+    }
+
+    let commands = remove_uploads(state, &holdings, request);
+    if !commands.is_empty() {
+        return commands;
+    }
+    remove_work(state, &holdings, request)
+}
+
+/// The bytes of each job or array that are not kept.
+fn removable_bytes(holdings: &Holdings<'_>, only_uploads: bool) -> BTreeMap<JobId, u64> {
+    let mut bytes = BTreeMap::<_, u64>::new();
+    for item in holdings.items.iter().filter(|item| !item.is_kept && (item.is_upload || !only_uploads)) {
+        if let Some(job) = item.job {
+            let sum = bytes.entry(job).or_default();
+            *sum = sum.saturating_add(item.bytes);
+        }
+    }
+    bytes
+}
+
+fn size(work: &Work, bytes: &BTreeMap<JobId, u64>) -> u64 {
+    work.jobs.iter().filter_map(|job| bytes.get(job)).fold(0, |sum, bytes| sum.saturating_add(*bytes))
+}
+
+fn remove_uploads(state: &State, holdings: &Holdings<'_>, request: SpaceRequest) -> Vec<Command> {
+    let is_eligible =
+        |(work, removal): &&(Work, Removal)| *removal != Removal::Nothing && work.ended_at < request.ended_before;
+    let eligible = || holdings.work.iter().filter(is_eligible).map(|(work, _)| work);
+
+    let bytes = removable_bytes(holdings, true);
+    let sized: Vec<_> = eligible().map(|work| (size(work, &bytes), work)).collect();
+    let total = sized.iter().fold(0, |sum: u64, (bytes, _)| sum.saturating_add(*bytes));
+    if state.feature_level() < SPACE_LEVEL || total <= request.bytes / MIN_UPLOADS_DIVISOR {
+        return Vec::new();
+    }
+
+    // A shared upload counts for its newest job, and all its jobs must lose it.
+    let chosen = take_enough(sized, request.bytes).into_iter().flat_map(|work| &work.jobs);
+    let digests: BTreeSet<_> = chosen.flat_map(|job| state.uploads(*job)).collect();
+    let is_affected = |job: &JobId| state.uploads(*job).iter().any(|digest| digests.contains(digest));
+    let jobs: Vec<_> = eligible().flat_map(|work| work.jobs.iter().copied()).filter(is_affected).collect();
+
+    let remove =
+        |jobs: &[_]| RetentionCommand::RemoveUploads { jobs: jobs.to_vec(), extensions: Extensions::default() }.into();
+    jobs.chunks(MAX_REMOVALS).map(remove).collect()
+}
+
+fn remove_work(state: &State, holdings: &Holdings<'_>, request: SpaceRequest) -> Vec<Command> {
     let archived = archived_before(state).filter(|_| request.awaits_archive);
     let cutoff = archived.map_or(request.ended_before, |archived| archived.min(request.ended_before));
 
-    // Choose the oldest work until its removal frees enough.
-    let mut meter = DiskMeter::new(state);
-    let mut freed = 0_u64;
-    let mut chosen = Vec::new();
-    for (at, work) in finished_work(state) {
-        if freed >= request.bytes {
-            break;
-        }
-        let Some(DiskUsage { frees, holds }) = meter.measure(work) else { continue };
-        freed = freed.saturating_add(frees);
-        chosen.push((at, work, holds));
-    }
+    let bytes = removable_bytes(holdings, false);
+    let with = |wanted| {
+        let work = holdings.work.iter().filter(move |(_, removal)| *removal == wanted);
+        work.map(|(work, _)| (work.owner, size(work, &bytes), work))
+    };
+    let mut candidates: Vec<_> = with(Removal::Archived).map(|(_, size, work)| (size, work)).collect();
+    candidates.extend(largest_owner_first(with(Removal::WithoutResults)));
+    candidates.extend(largest_owner_first(with(Removal::WithResults)));
 
-    // The last job or pipeline chosen may free far more than needed. So go through the choices, newest first, and spare
-    // any work without which enough is still freed. Work that finished at or after `cutoff` may not be removed yet.
-    let mut jobs = Vec::new();
-    let mut commands = Vec::new();
-    let mut surplus = freed.saturating_sub(request.bytes);
-    let mut has_postponed_work = false;
-    for (finished_at, work, held_bytes) in chosen.into_iter().rev() {
-        if held_bytes <= surplus {
-            surplus -= held_bytes;
-        } else if finished_at >= cutoff {
-            has_postponed_work = true;
-        } else {
-            match work {
-                Work::Job(id) => jobs.push(id),
-                Work::Pipeline(id) => commands.push(remove_pipeline(id)),
-            }
-        }
-    }
-    jobs.reverse();
-    commands.reverse();
+    let chosen = take_enough(candidates, request.bytes);
+    let freed = chosen.iter().fold(0, |sum: u64, work| sum.saturating_add(size(work, &bytes)));
+    let (due, postponed): (Vec<_>, Vec<_>) = chosen.into_iter().partition(|work| work.ended_at < cutoff);
 
     // Take any missing bytes from running arrays, unless the postponed work will free space later.
-    if !has_postponed_work {
-        jobs.extend(tasks_of_running_arrays(state, request.bytes.saturating_sub(freed), cutoff));
-    }
-    commands.extend(jobs.chunks(MAX_REMOVALS).map(|jobs| Command::RemoveJobs { jobs: jobs.to_vec() }));
-    commands
+    let missing = if postponed.is_empty() { request.bytes.saturating_sub(freed) } else { 0 };
+    removals(due.iter().map(|work| work.id).chain(tasks_of_running_arrays(state, missing, cutoff).map(WorkId::Job)))
 }
 
-/// All finished jobs and non-empty pipelines with their finish times, oldest first.
-fn finished_work(state: &State) -> Vec<(Millis, Work)> {
-    let pipelines = state.indexes().finished_pipelines.iter().filter(|(is_empty, ..)| !is_empty);
-    let mut finished: Vec<_> = pipelines.map(|&(_, at, id)| (at, Work::Pipeline(id))).collect();
-    finished.extend(state.indexes().finished.iter().map(|&(at, id)| (at, Work::Job(id))));
-    finished.sort_unstable();
-    finished
+/// The first candidates that free `wanted` bytes. The last one may free far more, so those before it are spared if
+/// enough is freed without them.
+fn take_enough(candidates: Vec<(u64, &Work)>, wanted: u64) -> Vec<&Work> {
+    let mut freed = 0_u64;
+    let mut chosen = Vec::new();
+    for (bytes, work) in candidates.into_iter().filter(|(bytes, _)| *bytes > 0) {
+        if freed >= wanted {
+            break;
+        }
+        freed = freed.saturating_add(bytes);
+        chosen.push((bytes, work));
+    }
+
+    let mut surplus = freed.saturating_sub(wanted);
+    let mut needed = Vec::new();
+    for (bytes, work) in chosen.into_iter().rev() {
+        match surplus.checked_sub(bytes) {
+            Some(rest) => surplus = rest,
+            None => needed.push(work),
+        }
+    }
+    needed.reverse();
+    needed
 }
 
 /// Finished tasks of running arrays whose logs add up to `bytes_left`, successful tasks first. Removing them is
@@ -103,9 +150,11 @@ fn finished_work(state: &State) -> Vec<(Millis, Work)> {
 fn tasks_of_running_arrays(state: &State, mut bytes_left: u64, cutoff: Millis) -> impl Iterator<Item = JobId> {
     let array_runs =
         |task| state.task(task).and_then(|(array, _)| state.job(array)).is_some_and(|array| !array.state.is_terminal());
-    // The outputs of a removed task stay with its array, but would never be archived.
+    // The final outputs of a removed task stay with its array, but would never be archived.
     let has_unarchived_outputs = |task| state.awaits_archive(task) && state.output_totals(task).is_some();
-    let is_removable = move |task| array_runs(task) && !has_unarchived_outputs(task);
+    let has_earlier_outputs =
+        |task| state.attempt_outputs(task).len() > usize::from(state.output_totals(task).is_some());
+    let is_removable = move |task| array_runs(task) && !has_unarchived_outputs(task) && !has_earlier_outputs(task);
 
     let tasks = state.indexes().ended_tasks.iter().filter(move |(_, at, task)| *at < cutoff && is_removable(*task));
     let with_logs = tasks.map(|(.., task)| (*task, log_bytes(state, *task))).filter(|(_, bytes)| *bytes > 0);
@@ -114,122 +163,4 @@ fn tasks_of_running_arrays(state: &State, mut bytes_left: u64, cutoff: Millis) -
         bytes_left = bytes_left.saturating_sub(bytes);
         is_needed.then_some(task)
     })
-}
-
-fn log_bytes(state: &State, job: JobId) -> u64 {
-    let bytes = |attempt: &Attempt| match attempt.end.as_ref().and_then(|end| end.log.as_ref()) {
-        Some(log) => log.bytes.saturating_add(log.lines.saturating_mul(BYTES_PER_LINE)),
-        None => state.log_location(job, attempt.id.attempt).last.map_or(0, |_| UNKNOWN_LOG_BYTES),
-    };
-    state.attempts(job).map(bytes).fold(0, u64::saturating_add)
-}
-
-/// The disk space of a job or pipeline.
-struct DiskUsage {
-    /// The bytes that its removal frees. A shared upload counts only for the last job that uses it.
-    frees: u64,
-    /// The bytes that it references, including all of its shared uploads.
-    holds: u64,
-}
-
-/// Measures the disk usage of work. It must see the work in the order of removal, to account for shared uploads.
-struct DiskMeter<'a> {
-    state: &'a State,
-    pinned: BTreeSet<Digest>,
-    /// See [`State::intermediate_bundles`].
-    intermediate: BTreeSet<(JobId, Digest)>,
-    /// The log bytes of each array's finished tasks.
-    task_logs: BTreeMap<JobId, u64>,
-    /// For each upload, how many of the jobs that use it have been measured.
-    upload_users: BTreeMap<Digest, u32>,
-    /// The bundles with parts that the measured work frees, and how often they list each part.
-    freed_lists: BTreeSet<Digest>,
-    freed_part_uses: BTreeMap<Digest, u32>,
-}
-
-impl<'a> DiskMeter<'a> {
-    fn new(state: &'a State) -> Self {
-        let mut task_logs = BTreeMap::<JobId, u64>::new();
-        for &(.., task) in &state.indexes().ended_tasks {
-            let Some((array, _)) = state.task(task) else { continue };
-            let sum = task_logs.entry(array).or_default();
-            *sum = sum.saturating_add(log_bytes(state, task));
-        }
-        Self {
-            state,
-            pinned: state.pinned_bundles(),
-            intermediate: state.intermediate_bundles(),
-            task_logs,
-            upload_users: BTreeMap::new(),
-            freed_lists: BTreeSet::new(),
-            freed_part_uses: BTreeMap::new(),
-        }
-    }
-
-    /// Sums the logs and the bundles of a job or pipeline. Returns `None` if it uses no disk space, or if it must
-    /// be kept because other jobs depend on it.
-    fn measure(&mut self, work: Work) -> Option<DiskUsage> {
-        let state = self.state;
-        let jobs: Vec<_> = match work {
-            Work::Job(id) => vec![id],
-            Work::Pipeline(id) => state.pipeline_jobs(id, None).map(|job| job.id).collect(),
-        };
-        if jobs.iter().any(|job| state.has_dependents(*job) || state.has_unfinished_consumer(*job)) {
-            return None;
-        }
-
-        // `bytes` is what the removal frees. `shared` has the sizes of the uploads and parts that other jobs would still use.
-        let mut bytes = 0_u64;
-        let mut shared = BTreeMap::new();
-        for job in jobs {
-            let intermediate = self.intermediate.range((job, [0; 32])..=(job, [u8::MAX; 32]));
-            let intermediate = intermediate.filter_map(|(_, digest)| state.bundle(digest)).map(|bundle| bundle.info);
-            let outputs = state.outputs(job, None).map(|output| output.bundle).chain(intermediate);
-            let mut freed: Vec<_> = outputs.filter(|bundle| !self.pinned.contains(&bundle.digest)).collect();
-            let logs = [log_bytes(state, job), self.task_logs.get(&job).copied().unwrap_or(0)];
-            bytes = logs.into_iter().fold(bytes, u64::saturating_add);
-
-            for digest in state.uploads(job).iter().filter(|digest| !self.pinned.contains(*digest)) {
-                let upload_users = self.upload_users.entry(*digest).or_default();
-                *upload_users += 1;
-                let Some(bundle) = state.bundle(digest) else { continue };
-                let is_last_user = state.indexes().files.uses.get(&(*digest, BundleUse::Upload)) == Some(upload_users);
-                if is_last_user {
-                    freed.push(bundle.info);
-                    shared.remove(digest);
-                } else {
-                    shared.insert(*digest, bundle.info.size);
-                }
-            }
-
-            for bundle in freed {
-                bytes = bytes.saturating_add(self.free(bundle, &mut shared));
-            }
-        }
-
-        let holds = shared.into_values().fold(bytes, u64::saturating_add);
-        (holds > 0).then_some(DiskUsage { frees: bytes, holds })
-    }
-
-    /// The bytes that the deletion of a bundle frees. Adds the parts that other bundles still have to `shared`.
-    fn free(&mut self, bundle: BundleInfo, shared: &mut BTreeMap<Digest, u64>) -> u64 {
-        let state = self.state;
-        let Some(row) = state.bundle(&bundle.digest).filter(|row| row.has_parts()) else { return bundle.size };
-        if !self.freed_lists.insert(bundle.digest) {
-            return 0;
-        }
-
-        let mut bytes = 0;
-        for part in state.pieces(row).map(|part| part.info).filter(|part| !self.pinned.contains(&part.digest)) {
-            let uses = self.freed_part_uses.entry(part.digest).or_default();
-            *uses += 1;
-            if state.indexes().files.uses.get(&(part.digest, BundleUse::Part)) == Some(uses) {
-                bytes += part.size;
-                shared.remove(&part.digest);
-            } else {
-                shared.insert(part.digest, part.size);
-            }
-        }
-        bytes
-    }
 }

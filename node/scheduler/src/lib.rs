@@ -23,6 +23,7 @@
 
 mod clock_watch;
 mod disk_space;
+mod holdings;
 mod placement;
 mod retention;
 pub mod schedule_step;
@@ -32,6 +33,7 @@ pub mod upgrade;
 pub use self::{
     clock_watch::ClockWatch,
     disk_space::{SpaceRequest, free_disk_space},
+    holdings::{Holding, Holdings},
     placement::{
         explain::{self, backlog, misfit, waits},
         extension::reserving_job,
@@ -46,5 +48,5 @@ pub use self::{
         start_checks::StartQuestion,
         verdict,
     },
-    retention::{Retention, remove_repeats, retention},
+    retention::{Retention, remove_from_largest_owner, remove_repeats, retention},
 };

@@ -13,6 +13,8 @@ use hodei_state::{
     retention::Policy,
 };
 
+use crate::holdings::{WorkId, ended_work, largest_owner_first, owner_of};
+
 /// How long a submission in several parts may take. An array or pipeline that is still incomplete then is cancelled.
 const SUBMISSION_TIMEOUT_MS: u64 = 3_600_000;
 /// The first feature level at which arrays and pipelines can be submitted in several parts.
@@ -87,6 +89,54 @@ pub fn remove_repeats(state: &State, keep: Retention) -> Vec<Command> {
         return removals.into_iter().filter_map(|removal| only_archived(state, removal)).collect();
     }
     removals
+}
+
+/// If several users together have too many jobs, the commands that remove the oldest of the user who has most. They go
+/// after those of [`remove_repeats`], and cost as much.
+#[must_use]
+pub fn remove_from_largest_owner(state: &State, keep: Retention) -> Vec<Command> {
+    let mut excess = excess_jobs(state, keep);
+    if excess == 0 || !state.indexes().settling.is_empty() {
+        return Vec::new();
+    }
+
+    // As in `remove_tasks`, the successful tasks of large arrays go before older jobs.
+    let ended_tasks = &state.indexes().ended_tasks;
+    let has_surplus = ended_tasks.len() as u64 > keep.count / 2;
+    let task = |&(has_failed, at, id): &(bool, Millis, JobId)| {
+        (if has_surplus && !has_failed { Millis(0) } else { at }, (owner_of(state, id), 1, WorkId::Job(id)))
+    };
+    let others =
+        ended_work(state).into_iter().map(|work| (work.ended_at, (work.owner, work.jobs.len() as u64, work.id)));
+    let mut items: Vec<_> = ended_tasks.iter().map(task).chain(others).collect();
+    if items.windows(2).all(|pair| pair[0].1.0 == pair[1].1.0) {
+        return Vec::new();
+    }
+    items.sort_by_key(|(at, _)| *at);
+
+    let due = largest_owner_first(items.into_iter().map(|(_, item)| item)).into_iter().map_while(|(jobs, id)| {
+        let is_due = excess > 0;
+        excess = excess.saturating_sub(jobs);
+        is_due.then_some(id)
+    });
+    let commands = removals(due).into_iter();
+    commands
+        .filter_map(|command| if keep.awaits_archive { only_archived(state, command) } else { Some(command) })
+        .collect()
+}
+
+pub(super) fn removals(work: impl Iterator<Item = WorkId>) -> Vec<Command> {
+    let mut commands = Vec::new();
+    let mut jobs = Vec::new();
+    for id in work {
+        match id {
+            WorkId::Job(id) => jobs.push(id),
+            WorkId::Pipeline(id) => commands.push(remove_pipeline(id)),
+        }
+    }
+
+    commands.extend(jobs.chunks(MAX_REMOVALS).map(|batch| Command::RemoveJobs { jobs: batch.to_vec() }));
+    commands
 }
 
 /// The number of finished jobs beyond the count limit.
@@ -173,7 +223,7 @@ fn oldest_empty_pipeline(state: &State, now: Millis) -> Option<(Millis, Pipeline
     (!is_tombstone || state.pipeline_key_expiry(at) <= now).then_some((at, id))
 }
 
-pub(super) fn remove_pipeline(id: PipelineId) -> Command {
+fn remove_pipeline(id: PipelineId) -> Command {
     Command::RemovePipelines { pipelines: vec![id], extensions: Extensions::default() }
 }
 

@@ -1,37 +1,83 @@
-//! Which ended jobs are removed when a disk is full.
+//! What is removed when a disk is full.
 
 use hodei_scheduler::{SpaceRequest, free_disk_space};
-use hodei_state::{command::Command, extensions::Extensions, ids::JobId};
+use hodei_state::{
+    command::{Command, RetentionCommand},
+    extensions::Extensions,
+    files::BundleInfo,
+    ids::{JobId, UserId},
+    retention::WhenFull,
+};
+use hodei_test_support::{
+    bundles::{Cluster, NODE, digest, files, three_arrays},
+    random::ADMIN,
+};
 
-use hodei_test_support::bundles::{Cluster, NODE, digest, files, three_arrays};
+fn commands(cluster: &Cluster, bytes: u64) -> Vec<Command> {
+    let now = cluster.now;
+    free_disk_space(&cluster.state, SpaceRequest { bytes, now, ended_before: now, awaits_archive: false })
+}
+
+fn removed(cluster: &Cluster, bytes: u64) -> Vec<u128> {
+    let jobs = |command| if let Command::RemoveJobs { jobs } = command { jobs } else { panic!("{command:?}") };
+    commands(cluster, bytes).into_iter().flat_map(jobs).map(|job| job.0).collect()
+}
+
+fn allow_removal(cluster: &mut Cluster) {
+    let set = RetentionCommand::SetWhenFull { when_full: WhenFull::Remove, extensions: Extensions::default() };
+    cluster.apply(ADMIN, set.into());
+}
 
 #[test]
-fn room_is_made_by_bytes_from_the_oldest_work_that_nothing_needs_and_the_archive_has() {
+fn results_go_only_if_the_archive_has_them_and_nothing_needs_them() {
     let mut cluster = three_arrays();
-    let removed = |cluster: &Cluster, bytes, awaits_archive| -> Vec<u128> {
-        let commands =
-            free_disk_space(&cluster.state, SpaceRequest { bytes, ended_before: cluster.now, awaits_archive });
-        let jobs = |command| if let Command::RemoveJobs { jobs } = command { jobs } else { panic!("{command:?}") };
-        commands.into_iter().flat_map(jobs).map(|job| job.0).collect()
-    };
-    assert_eq!([10, 11, 99].map(|bytes| removed(&cluster, bytes, true)), [vec![1], vec![1, 2], vec![1, 2, 3]]);
-    cluster.submit(JobId(4), 1, &files(Vec::new(), Some(JobId(1))));
-    assert_eq!(removed(&cluster, 10, true), [2], "a pending job needs the first");
+    assert!(removed(&cluster, 99).is_empty());
+
     let through = (cluster.state.job(JobId(2)).unwrap().finished_at.unwrap(), JobId(u128::MAX));
     cluster.apply(NODE, Command::MarkArchived { place: 1, through, extensions: Extensions::default() });
-    assert_eq!([true, false].map(|awaits| removed(&cluster, 99, awaits)), [vec![2], vec![2, 3]]);
+    assert_eq!([10, 11, 99].map(|bytes| removed(&cluster, bytes)), [vec![1], vec![1, 2], vec![1, 2]]);
+
+    cluster.submit(JobId(4), 1, &files(Vec::new(), Some(JobId(1))));
+    assert_eq!(removed(&cluster, 99), [2], "a pending job needs the first");
+
+    allow_removal(&mut cluster);
+    assert_eq!(removed(&cluster, 99), [2, 3]);
+}
+
+#[test]
+fn unused_uploads_go_first_and_then_those_of_ended_jobs() {
+    let mut cluster = three_arrays();
+    allow_removal(&mut cluster);
+    let info = BundleInfo { digest: digest(1), size: 5, unpacked: 10, files: 1 };
+    let extensions = Extensions::default().with(Command::UPLOADER, &UserId(1));
+    cluster.apply(NODE, Command::AddBundle { info, holders: vec![1], extensions });
+
+    cluster.upload(digest(2));
+    cluster.submit(JobId(4), 1, &files(vec![digest(2)], None));
+    cluster.run(JobId(4), |_| (digest(40), true));
+    cluster.now = cluster.now.plus(120_000);
+
+    for gone in [digest(1), digest(2)] {
+        for command in commands(&cluster, 5) {
+            cluster.apply(NODE, command);
+        }
+        while cluster.sweep_once().is_some() {}
+        assert!(cluster.state.bundle(&gone).is_none());
+    }
+
+    assert!(cluster.state.has_lost_uploads(JobId(4)));
+    assert_eq!(cluster.outputs(JobId(4)).len(), 1);
+    assert_eq!(removed(&cluster, 5), [1]);
 }
 
 #[test]
 fn older_work_stays_if_newer_work_that_must_go_frees_enough() {
     let mut cluster = three_arrays();
+    allow_removal(&mut cluster);
     cluster.submit(JobId(4), 20, &files(Vec::new(), None));
     cluster.run(JobId(4), |task| (digest(100 + task), true));
-    let room = |bytes, ended_before| {
-        free_disk_space(&cluster.state, SpaceRequest { bytes, ended_before, awaits_archive: false })
-    };
-    let removal = |jobs: &[u128]| [Command::RemoveJobs { jobs: jobs.iter().copied().map(JobId).collect() }];
-    assert_eq!(room(90, cluster.now.plus(1)), removal(&[4]));
-    assert_eq!(room(105, cluster.now.plus(1)), removal(&[1, 4]));
-    assert_eq!(room(90, cluster.now), [], "the large one is still too young");
+    assert!(removed(&cluster, 90).is_empty(), "the large one is still too young");
+
+    cluster.now = cluster.now.plus(1);
+    assert_eq!([90, 105].map(|bytes| removed(&cluster, bytes)), [vec![4], vec![1, 4]]);
 }

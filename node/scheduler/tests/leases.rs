@@ -1,9 +1,9 @@
 //! Two attempts of a job never run at the same time. The test checks this with random delays, lost messages, elections,
-//! restarts of agents and slow clocks. Neither do two rounds of a gang.
+//! outages, restarts of agents and slow clocks. Neither do two rounds of a gang.
 //!
 //! The leader's side is production code: `Liveness`, `plan` and `apply`. The agents are a model. An agent starts an
 //! attempt, and lets it run, only until `lost_after` has passed since it sent the newest heartbeat that extended the
-//! lease.
+//! lease. It is frozen then, until a later heartbeat is granted or refused.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,6 +39,7 @@ enum Message {
         on: SessionRef,
         sequence: u64,
         extended: Vec<AttemptRef>,
+        refused: Vec<AttemptRef>,
     },
     Run {
         on: SessionRef,
@@ -60,7 +61,7 @@ struct Agent {
     sequence: u64,
     /// Send times of this session's heartbeats.
     sent: Vec<u64>,
-    /// The running attempts of this worker and their deadlines, whichever session started them.
+    /// The running and frozen attempts of this worker and their deadlines, whichever session started them.
     running: BTreeMap<AttemptRef, u64>,
     /// The attempts that this session has started or adopted.
     owned: Vec<AttemptRef>,
@@ -78,6 +79,7 @@ struct Tally {
     adopted: u32,
     dead: u32,
     rounds: u32,
+    thawed: u32,
 }
 
 struct World {
@@ -86,6 +88,8 @@ struct World {
     term: u64,
     index: u64,
     now: u64,
+    /// Until then the leader has no majority.
+    outage_end: u64,
     seed: u64,
     agents: Vec<Agent>,
     under_way: Vec<(u64, Message)>,
@@ -106,7 +110,8 @@ impl World {
         }
         let liveness = Liveness::elected(1, &state, Mono(0));
         let (term, now, under_way, tally) = (1, 0, Vec::new(), Tally::default());
-        let mut world = Self { state, liveness, term, index, now, seed, agents: Vec::new(), under_way, tally };
+        let mut world =
+            Self { state, liveness, term, index, now, outage_end: 0, seed, agents: Vec::new(), under_way, tally };
         for id in 1..=3 {
             let on = SessionRef { worker: WorkerId(id), session: SessionId(1) };
             let (running, owned, seen, drift) = (BTreeMap::new(), Vec::new(), BTreeSet::new(), world.dice(60));
@@ -182,7 +187,19 @@ impl World {
 
     fn tick(&mut self) {
         self.now += TICK_INTERVAL_MS;
-        let (due, later): (Vec<_>, Vec<_>) = self.under_way.drain(..).partition(|(at, _)| *at <= self.now);
+        if self.dice(1_500) == 0 {
+            self.outage_end = self.now + self.dice(4 * LEASE_DURATION_MS);
+        }
+
+        // Without a majority, only the messages that the leader has already sent arrive.
+        let has_majority = self.now >= self.outage_end;
+        if !has_majority {
+            self.liveness.count_afresh(&self.state, Mono(self.now));
+        }
+        let is_due = |(at, message): &(u64, Message)| {
+            *at <= self.now && (has_majority || matches!(message, Message::Granted { .. } | Message::Run { .. }))
+        };
+        let (due, later): (Vec<_>, Vec<_>) = std::mem::take(&mut self.under_way).into_iter().partition(is_due);
         self.under_way = later;
         for (_, message) in due {
             self.deliver(message);
@@ -207,9 +224,14 @@ impl World {
             Message::Heartbeat { on, sequence, attempts, received: Some(received) } => {
                 let (received, now) = (Mono(received), Mono(self.now));
                 let grants = self.liveness.confirm(&self.state, on, sequence, &attempts, received, now);
-                self.send_if_lucky(Message::Granted { on, sequence, extended: grants.extended });
+                self.send_if_lucky(Message::Granted {
+                    on,
+                    sequence,
+                    extended: grants.extended,
+                    refused: grants.refused,
+                });
             }
-            Message::Granted { on, sequence, extended } => self.granted(on, sequence, &extended),
+            Message::Granted { on, sequence, extended, refused } => self.granted(on, sequence, &extended, &refused),
             Message::Run { on, attempt, heartbeat } => self.start(on, attempt, heartbeat),
             Message::Propose(envelope) => self.apply(&envelope),
             Message::Decide { term, command } if term == self.term => self.apply(&Envelope { caller: NODE, command }),
@@ -221,15 +243,18 @@ impl World {
         self.agents.iter_mut().find(|agent| agent.on == on)
     }
 
-    fn granted(&mut self, on: SessionRef, sequence: u64, extended: &[AttemptRef]) {
+    fn granted(&mut self, on: SessionRef, sequence: u64, extended: &[AttemptRef], refused: &[AttemptRef]) {
         let now = self.now;
         let Some(agent) = self.agent_of(on) else { return };
         let deadline = agent.deadline(sequence);
-        for attempt in extended {
-            if let Some(until) = agent.running.get_mut(attempt).filter(|until| **until > now) {
-                *until = (*until).max(deadline);
-            }
+        agent.running.retain(|attempt, until| *until > now || !refused.contains(attempt));
+
+        let mut thawed = 0;
+        for (_, until) in agent.running.iter_mut().filter(|(attempt, _)| extended.contains(attempt)) {
+            thawed += u32::from(*until <= now && now < deadline);
+            *until = deadline.max(*until);
         }
+        self.tally.thawed += thawed;
     }
 
     fn start(&mut self, on: SessionRef, attempt: AttemptRef, heartbeat: u64) {
@@ -246,7 +271,6 @@ impl World {
     /// Lets an agent act by itself.
     fn agent(&mut self, at: usize) {
         let now = self.now;
-        self.agents[at].running.retain(|_, until| *until > now);
         if self.dice(20) == 0 {
             let agent = &mut self.agents[at];
             agent.sequence += 1;
@@ -342,6 +366,8 @@ impl World {
         let mut running: BTreeMap<JobId, AttemptRef> = BTreeMap::new();
         for agent in &self.agents {
             for attempt in agent.running.iter().filter(|(_, until)| **until > now).map(|(attempt, _)| *attempt) {
+                let is_freed = self.state.attempt(attempt.job, attempt.attempt).is_none_or(|row| !row.is_live());
+                assert!(!is_freed, "at {now} ms {attempt:?} runs, although it was freed");
                 if let Some(other) = running.insert(attempt.job, attempt) {
                     panic!("at {now} ms {attempt:?} and {other:?} run both");
                 }
@@ -380,6 +406,19 @@ proptest! {
 }
 
 #[test]
+fn a_leader_without_a_majority_closes_no_lease() {
+    let mut world = World::new(1, false);
+    while world.state.counts().live_attempts == 0 {
+        world.tick();
+    }
+
+    let back = world.now + 10 * LEASE_DURATION_MS;
+    world.liveness.count_afresh(&world.state, Mono(back));
+    assert_eq!(world.liveness.expire(&world.state, Mono(back + LEASE_DURATION_MS)), []);
+    assert_ne!(world.liveness.expire(&world.state, Mono(back + 2 * LEASE_DURATION_MS)), []);
+}
+
+#[test]
 fn rounds_never_overlap() {
     let rounds: u32 = (0..8).map(|seed| run(seed, true).rounds).sum();
     assert!(rounds > 100, "{rounds}");
@@ -389,14 +428,17 @@ fn rounds_never_overlap() {
 #[test]
 fn enough_happens_in_the_random_worlds() {
     let mut total = Tally::default();
-    for seed in 0..5 {
-        let Tally { started, lost, finished, adopted, dead, .. } = run(seed, false);
+    for seed in 0..10 {
+        let Tally { started, lost, finished, adopted, dead, thawed, .. } = run(seed, false);
+        total.thawed += thawed;
         total.started += started;
         total.lost += lost;
         total.finished += finished;
         total.adopted += adopted;
         total.dead += dead;
     }
+    assert!(total.thawed > 10, "{} attempts were thawed", total.thawed);
+
     let Tally { started, lost, finished, adopted, dead, .. } = total;
     let eventful = started > 100 && lost > 50 && finished > 20 && adopted > 5 && dead > 5;
     assert!(eventful, "{started} {lost} {finished} {adopted} {dead}");

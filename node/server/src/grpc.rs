@@ -237,6 +237,7 @@ serve! {
         transfer_work(call; TransferWorkRequest) -> TransferWorkResponse;
         set_rights(call; SetRightsRequest) -> SetRightsResponse;
         set_retention(call; SetRetentionRequest) -> Retention;
+        list_holdings(call; ListHoldingsRequest) -> ListHoldingsResponse;
         put_team(call; PutTeamRequest) -> PutTeamResponse;
         set_team_member(call; SetTeamMemberRequest) -> PutTeamResponse;
         list_teams(call; ListTeamsRequest) -> ListTeamsResponse;
@@ -292,6 +293,7 @@ serve! {
         get_pipeline(call; GetPipelineRequest) -> GetPipelineResponse;
         cancel_pipeline(call; CancelPipelineRequest) -> CancelPipelineResponse;
         remove_pipeline(call; RemovePipelineRequest) -> RemovePipelineResponse;
+        check_job(call; CheckJobRequest) -> CheckJobResponse;
         run_pipeline(call; RunPipelineRequest) -> RunPipelineResponse;
         retry_pipeline(call; RetryPipelineRequest) -> RunPipelineResponse;
         submit_job(call; SubmitJobRequest) -> QueueJobResponse;

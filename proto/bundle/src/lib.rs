@@ -19,6 +19,7 @@
 //! Its frames may be short, and its tar headers have no times. [`Flat`] presents it as format 1 to older programs, and
 //! [`dated`] restores the times for `tar`.
 
+pub mod changes;
 pub mod dated;
 mod digest;
 mod entry;

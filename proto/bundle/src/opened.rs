@@ -8,9 +8,11 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use rustix::fs::FileType;
 
+use crate::changes::{Baseline, DELETED_LIST};
 use crate::entry::Meta;
 use crate::outputs::kind_on_disk;
 use crate::pack::OpenDirs;
@@ -33,6 +35,9 @@ type SnapshotOf<'a> = &'a dyn Fn(OpenedEntry<'_>) -> Option<Snapshot<'a>>;
 pub struct OpenedDir {
     dir: PathBuf,
     subdirs: Vec<PathBuf>,
+    baseline: Option<Arc<Baseline>>,
+    /// The content of the [`DELETED_LIST`], which is in the selection but not on disk.
+    deleted: Option<Vec<u8>>,
     selection: Selection,
     /// For each entry of the selection: its file, unless it is a link or a directory.
     files: Vec<Option<OpenedFile>>,
@@ -53,6 +58,8 @@ pub struct OpenedEntry<'a> {
     pub path: &'a Path,
     meta: &'a Meta,
     opened: Option<&'a OpenedFile>,
+    /// The content of an entry that has no file.
+    content: &'a [u8],
 }
 
 impl OpenedDir {
@@ -60,7 +67,16 @@ impl OpenedDir {
     ///
     /// Fails if any file is unreadable, or if the content exceeds the limits of a bundle.
     pub fn open(dir: &Path, subdirs: &[PathBuf]) -> Result<Self> {
-        let mut selection = select(dir, subdirs)?;
+        Self::open_with(dir, subdirs, None)
+    }
+
+    /// Like [`Self::open`], for the [changes](crate::changes) of all of `dir`.
+    pub fn open_changes(dir: &Path, baseline: Arc<Baseline>) -> Result<Self> {
+        Self::open_with(dir, &[], Some(baseline))
+    }
+
+    fn open_with(dir: &Path, subdirs: &[PathBuf], baseline: Option<Arc<Baseline>>) -> Result<Self> {
+        let (mut selection, deleted) = select_changes(dir, subdirs, baseline.as_deref())?;
         let mut parents = OpenDirs::default();
         let mut files = Vec::new();
         let mut hasher = Hasher::new();
@@ -68,7 +84,7 @@ impl OpenedDir {
         let mut outdated = Vec::new();
 
         for (path, (selected, root)) in selection.tree.entries() {
-            if selected.kind != Kind::File {
+            if selected.kind != Kind::File || (deleted.is_some() && **path == *DELETED_LIST) {
                 write!(hasher, "{path:?} {:?};", selected.kind)?;
                 files.push(None);
                 continue;
@@ -104,7 +120,10 @@ impl OpenedDir {
             }
         }
         selection.tree.check()?;
-        Ok(Self { dir: dir.to_owned(), subdirs: subdirs.to_vec(), selection, files, fingerprint: hasher.finish() })
+
+        hasher.write_all(deleted.as_deref().unwrap_or_default())?;
+        let fingerprint = hasher.finish();
+        Ok(Self { dir: dir.to_owned(), subdirs: subdirs.to_vec(), baseline, deleted, selection, files, fingerprint })
     }
 
     pub fn selection(&self) -> &Selection {
@@ -118,12 +137,16 @@ impl OpenedDir {
 
     pub fn entries(&self) -> impl Iterator<Item = OpenedEntry<'_>> {
         let entries = self.selection.tree.entries().iter().zip(&self.files);
-        entries.map(|((path, (meta, _)), opened)| OpenedEntry { path, meta, opened: opened.as_ref() })
+        entries.map(|((path, (meta, _)), opened)| {
+            let content = self.deleted.as_deref().filter(|_| **path == *DELETED_LIST).unwrap_or_default();
+            OpenedEntry { path, meta, opened: opened.as_ref(), content }
+        })
     }
 
     /// Fails with [`Error::Changed`] if the directory no longer has exactly this content.
     pub fn check_current(&self) -> Result<()> {
-        let is_current = select(&self.dir, &self.subdirs)?.tree.entries() == self.selection.tree.entries();
+        let (current, deleted) = select_changes(&self.dir, &self.subdirs, self.baseline.as_deref())?;
+        let is_current = current.tree.entries() == self.selection.tree.entries() && deleted == self.deleted;
         if is_current { Ok(()) } else { Err(Error::Changed(self.dir.clone())) }
     }
 
@@ -182,7 +205,7 @@ impl OpenedDir {
 /// An entry's content from an offset on. It is empty for a link or a directory.
 fn read_from<'a>(entry: OpenedEntry<'a>, snapshot: Option<Snapshot<'a>>, offset: u64) -> Result<Box<dyn Read + 'a>> {
     Ok(match entry.file().map(|file| snapshot.unwrap_or(Snapshot::File(file))) {
-        None => Box::new(io::empty()),
+        None => Box::new(entry.content.get(offset as usize..).unwrap_or_default()),
         Some(Snapshot::Memory(bytes)) => Box::new(bytes.get(offset as usize..).unwrap_or_default()),
         Some(Snapshot::File(mut file)) => {
             file.seek(SeekFrom::Start(offset))?;
@@ -252,7 +275,21 @@ impl Filter for Subdirs<'_> {
     }
 }
 
-fn select(dir: &Path, subdirs: &[PathBuf]) -> Result<Selection> {
+/// Also returns the content of the [`DELETED_LIST`], if the selection has that.
+fn select_changes(
+    dir: &Path,
+    subdirs: &[PathBuf],
+    baseline: Option<&Baseline>,
+) -> Result<(Selection, Option<Vec<u8>>)> {
+    let mut selection = select(dir, subdirs)?;
+    let deleted = baseline.and_then(|baseline| baseline.subtract_from(&mut selection));
+    if let Some(list) = &deleted {
+        selection.tree.insert(DELETED_LIST.as_ref(), Meta::new(Kind::File, list.len() as u64, 0o644, 0, 0), 0)?;
+    }
+    Ok((selection, deleted))
+}
+
+pub(crate) fn select(dir: &Path, subdirs: &[PathBuf]) -> Result<Selection> {
     let mut selection = Selection::default();
     selection.add_below(dir, &Subdirs(subdirs.iter().map(PathBuf::as_path).collect()))?;
 

@@ -5,7 +5,7 @@
 
 use std::{fmt, time::Duration};
 
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{Handle, leadership::majority_clock, read};
 
@@ -31,6 +31,12 @@ impl Handle {
     pub fn unhealthy(&self) -> Option<(Unhealthy, Duration)> {
         let hangs = self.disk_hangs_for().map(|time| (Unhealthy::DiskHangs, time));
         hangs.or_else(|| self.inner.quorum.unconfirmed_for().map(|time| (Unhealthy::NoLeader, time)))
+    }
+
+    /// Since when this node has reached a majority without a gap; `None` if it reaches none now. A pause of this
+    /// process is a gap too.
+    pub fn majority_since(&self) -> Option<Instant> {
+        self.inner.quorum.confirmed_since()
     }
 
     pub(crate) fn disk_hangs_for(&self) -> Option<Duration> {

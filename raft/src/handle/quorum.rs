@@ -30,16 +30,24 @@ struct Contact {
     term_started: Instant,
     /// When this node last got a read index, or else when it started.
     confirmed_at: Instant,
+    /// The first read index after the last gap.
+    confirmed_since: Instant,
+    /// A later read index comes after a gap. This is fixed in advance, because an outage inflates the measured delay.
+    confirmed_until: Instant,
 }
 
 impl Quorum {
     pub(crate) fn new(metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>, timeouts: Timeouts) -> Self {
         let now = Instant::now();
-        Self {
-            contact: Arc::new(Mutex::new(Contact { heard_at: None, term: 0, term_started: now, confirmed_at: now })),
-            metrics,
-            timeouts,
-        }
+        let contact = Contact {
+            heard_at: None,
+            term: 0,
+            term_started: now,
+            confirmed_at: now,
+            confirmed_since: now,
+            confirmed_until: now,
+        };
+        Self { contact: Arc::new(Mutex::new(contact)), metrics, timeouts }
     }
 
     /// Returns an error message if this leader has lost contact with a majority, and so should not append.
@@ -77,7 +85,20 @@ impl Quorum {
     }
 
     pub(crate) fn record_read_index(&self) {
-        self.contact.lock().confirmed_at = Instant::now();
+        let timing = self.timeouts.timing();
+        let now = Instant::now();
+        let mut contact = self.contact.lock();
+
+        if now > contact.confirmed_until {
+            contact.confirmed_since = now;
+        }
+        contact.confirmed_at = now;
+        contact.confirmed_until = now + timing.confirm_interval() + timing.silence_limit();
+    }
+
+    pub(crate) fn confirmed_since(&self) -> Option<Instant> {
+        let contact = self.contact.lock();
+        (Instant::now() <= contact.confirmed_until).then_some(contact.confirmed_since)
     }
 
     /// How long this node has been unhealthy for lack of a confirmed leader: the time since its last read index, minus

@@ -222,6 +222,14 @@ impl Executor {
                     }
                     (Report::Ended(end), _) => return Some(AttemptOutcome::Ended(end)),
                     (Report::NotStarted(error), _) => return Some(AttemptOutcome::NotStarted(error)),
+                    (Report::Frozen, _) => {
+                        tracing::warn!("the lease has expired; freezing the job");
+                        attempt.remark("frozen, because the worker cannot reach the cluster's leader");
+                    }
+                    (Report::Thawed { frozen_for }, _) => {
+                        tracing::info!("the lease is renewed; thawing the job");
+                        attempt.remark(&format!("thawed after {} s", frozen_for.as_secs()));
+                    }
                     (Report::Stuck, _) => {
                         stuck.get_or_insert_with(|| self.shortage.record_stuck(attempt.key.job));
                     }

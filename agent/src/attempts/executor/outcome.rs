@@ -45,6 +45,11 @@ pub fn is_success(reason: &Reason) -> bool {
     reason.kind == "exited" && reason.exit_code == Some(0)
 }
 
+/// Whether the job's program has exited with an error, or crashed.
+fn is_own_failure(reason: &Reason) -> bool {
+    ["exited", "signaled"].contains(&reason.kind.as_str()) && !is_success(reason)
+}
+
 /// Whether the attempt was evicted or lost, so that its job could not finish.
 pub fn is_interruption(reason: &Reason) -> bool {
     reason.kind == "worker_lost" || (reason.kind == "cancelled" && requeue::is_reason(&reason.message))
@@ -126,7 +131,10 @@ pub fn add_end(end: &JobEnd, options: &AttemptOptions, result: &mut JobResult) {
     if end.cause != Cause::Exited {
         return;
     }
-    if let Some(violation) = &end.warm.violation {
+    if let Some(failure) = result.reason.take_if(|reason| end.follows_thaw && is_own_failure(reason)) {
+        let Reason { exit_code, signal, .. } = failure;
+        result.reason = Some(Reason { exit_code, signal, ..lost("it failed within a minute after an outage") });
+    } else if let Some(violation) = &end.warm.violation {
         let exit_code = end.status().code().or_else(|| Some(128 + end.status().signal()?));
         result.reason = Some(Reason { exit_code, ..outputs_missing(format!("it wrote to descriptor 3 {violation}")) });
     } else if end.warm.is_unread && end.warm.output_base64.is_none() {

@@ -63,6 +63,7 @@ use crate::{
         launch::{Launch, WarmOptions},
         oom_score,
         reports::Reports,
+        suspension::SuspensionLimits,
     },
 };
 
@@ -91,6 +92,8 @@ pub struct Job {
     pub is_fallback: bool,
     /// See [`CheckpointDir::keeps_unconfirmed`].
     pub keeps_unconfirmed: bool,
+    /// See [`hodei_proto::v1::RunJob::saves_changes`].
+    pub saves_changes: bool,
     /// See [`Intent::always_uploads`].
     pub always_uploads: bool,
     /// See [`Intent::was_excused`].
@@ -108,6 +111,8 @@ pub enum Isolation {
 
 /// The settings that apply to all jobs of a session.
 pub struct JobSettings {
+    /// How long a job without a lease stays frozen. `None` if it is killed at once.
+    pub max_frozen: Option<Duration>,
     pub session: String,
     /// The id of the worker, which jobs find in their environment.
     pub worker_id: String,
@@ -349,6 +354,8 @@ impl Plan {
             limits: allocation.limits.iter().map(dir).collect(),
             is_alone: self.settings.is_alone,
             deadline,
+            suspension: (self.settings.max_frozen)
+                .map(|total| SuspensionLimits { total, without_agent: self.job.lost_after }),
             timeout: duration_if_set(self.job.spec.timeout_ms),
             setup_timeout: self.setup_timeout(),
             warm: warm_state

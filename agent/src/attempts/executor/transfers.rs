@@ -35,7 +35,11 @@ use super::{
 use crate::{
     attempts::{
         attempt::{Attempt, StopRequest},
-        files::{self, Destination, TransferError, checkpoint::saver::Saver, outputs::PackedOutputs},
+        files::{
+            self, Destination, TransferError,
+            checkpoint::{restore::Resume, saver::Saver},
+            outputs::PackedOutputs,
+        },
         roster::{CANCELLED_BEFORE_START, DRAINING},
         shutdown::UPLOAD_TIMEOUT,
     },
@@ -110,7 +114,8 @@ impl Executor {
         }
 
         let stop = CancellationToken::new();
-        let restore = Box::pin(self.files.restore(attempt, &plan.dirs.private, dir, &plan.job.resume_from, &stop));
+        let resume = Resume { checkpoints: &plan.job.resume_from, saves_changes: plan.job.saves_changes };
+        let restore = Box::pin(self.files.restore(attempt, &plan.dirs.private, dir, resume, &stop));
         self.await_fetch(attempt, restore, &stop).await?;
 
         self.update_intent(intent.clone()).await;

@@ -36,6 +36,8 @@ pub(super) struct PartTransfer {
     pub sent: SentParts,
     /// The bytes that earlier portions have uploaded.
     uploaded_bytes: u64,
+    /// See [`PartUpload::upload_id`].
+    id: u64,
 }
 
 /// A portion of parts with its file.
@@ -53,7 +55,7 @@ impl Portion {
 
 impl PartTransfer {
     pub fn new(sent: SentParts) -> Self {
-        Self { sent, uploaded_bytes: 0 }
+        Self { sent, uploaded_bytes: 0, id: rand::random() }
     }
 }
 
@@ -150,13 +152,16 @@ impl Files {
         missing: &BTreeSet<Digest>,
     ) -> Result<(), TransferError> {
         let bundle_bytes = staged.bundle.as_deref().map_or(0, distinct_bytes);
-        let mut total_bytes = transfer.uploaded_bytes;
+        let parts = || staged.new_parts.iter().filter(|staged| missing.contains(&staged.part.digest));
+        let mut earlier_bytes = transfer.uploaded_bytes;
+        let total_bytes = earlier_bytes + parts().map(|staged| staged.part.size).sum::<u64>();
+
         let mut uploads = Vec::new();
-        for part in staged.new_parts.iter().filter(|staged| missing.contains(&staged.part.digest)) {
-            let upload = PartUpload { bundle_bytes, earlier_bytes: total_bytes };
+        for part in parts() {
+            let upload = PartUpload { bundle_bytes, earlier_bytes, upload_id: transfer.id, total_bytes };
             let tries = move || self.nodes.retry_state(attempt).with_purpose(purpose);
             uploads.push(async move { upload_part(tries(), Arc::clone(file), *part, upload).await });
-            total_bytes += part.part.size;
+            earlier_bytes += part.part.size;
         }
 
         let status = self.nodes.retry_state(attempt).with_purpose(purpose);

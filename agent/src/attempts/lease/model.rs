@@ -23,6 +23,7 @@ struct World {
     /// Whether the gateway and the leader of this stream know packed heartbeats.
     knows_packing: bool,
     packed_extensions: usize,
+    thaws: usize,
 }
 
 impl World {
@@ -63,12 +64,13 @@ impl World {
         answer.may_pack &= self.knows_packing;
         answer.rest_extended &= self.knows_packing;
         let moved = self.table.answered(&answer, self.now);
+        self.thaws += moved.iter().filter(|(key, _)| self.granted[key] <= self.now).count();
         self.packed_extensions += if answer.rest_extended { moved.len() } else { 0 };
         assert!(moved.iter().all(|(key, to)| extended.contains(key) && *to == until), "{moved:?} were not all granted");
         for (key, granted) in &mut self.granted {
             if answer.refused.contains(&key.to_wire()) {
                 *granted = BootTime::default();
-            } else if extended.contains(key) && *granted > self.now {
+            } else if extended.contains(key) && *granted != BootTime::default() {
                 *granted = until.max(*granted);
             }
         }
@@ -81,7 +83,10 @@ impl World {
     }
 
     fn step(&mut self) {
-        self.now = self.now.plus(Duration::from_millis(self.random.random_range(0..400)));
+        let is_outage = self.random.random_bool(0.005);
+        self.now =
+            self.now.plus(Duration::from_millis(self.random.random_range(0..if is_outage { 30_000 } else { 400 })));
+
         match self.random.random_range(0..40) {
             0 => {
                 self.knows_packing = self.random.random_bool(0.7);
@@ -105,6 +110,7 @@ impl World {
 #[test]
 fn no_lease_lasts_longer_than_a_leader_has_granted() {
     let mut packed_extensions = 0;
+    let mut thaws = 0;
     for seed in 0..20 {
         println!("seed {seed}");
         let mut world = World {
@@ -116,9 +122,13 @@ fn no_lease_lasts_longer_than_a_leader_has_granted() {
             under_way: Vec::new(),
             knows_packing: true,
             packed_extensions: 0,
+            thaws: 0,
         };
         (0..1_000).for_each(|_| world.step());
         packed_extensions += world.packed_extensions;
+        thaws += world.thaws;
     }
+
+    assert!(thaws > 50, "only {thaws} expired leases were renewed");
     assert!(packed_extensions > 1_000, "only {packed_extensions} leases were extended by packed heartbeats");
 }

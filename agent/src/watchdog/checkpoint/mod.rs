@@ -23,7 +23,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use self::{pause::Pause, processes::CheckpointFiles, stop::StagedStop};
-use super::{termination::Termination, tree::ProcessTree, wire::LastSave};
+use super::{freezer::Freezer, termination::Termination, tree::ProcessTree, wire::LastSave};
 use crate::host::{clock::BootTime, job_dir::FOLDER};
 
 const MAX_PAUSE: Duration = Duration::from_secs(60);
@@ -72,6 +72,11 @@ impl Checkpointing {
         if self.is_undisturbed() {
             self.pause = Some(Pause::new(socket, if self.is_gang { MAX_GANG_PAUSE } else { MAX_PAUSE }));
         }
+    }
+
+    /// Ends a pause, and leaves the job frozen if it is. The helper finds its socket closed, and discards its copy.
+    pub fn take_freezer(&mut self) -> Option<Freezer> {
+        self.pause.take()?.into_freezer()
     }
 
     /// Whether the watchdog has sent no signal, and is not about to.

@@ -84,6 +84,11 @@ impl Pause {
         }
     }
 
+    /// Ends the pause without a thaw.
+    pub fn into_freezer(self) -> Option<Freezer> {
+        self.freezer
+    }
+
     pub fn poll_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }

@@ -10,7 +10,9 @@ use crate::{
         ends::EndedAttempt,
         final_report::AttemptOutcome,
         job::Job,
+        log_error,
         silence::SilenceDetector,
+        suspension::Suspension,
         termination::{MAX_GRACE_PERIOD, Termination},
         tree::POLL_BACKOFF,
         wire::{Cause, JobEnd, Report},
@@ -31,6 +33,7 @@ impl Watchdog {
 
         match std::mem::replace(&mut self.phase, Phase::Idle) {
             Phase::Running(job, termination) => self.check_running(job, termination, now),
+            Phase::Suspended(job, termination, suspension) => self.check_suspended(job, termination, suspension, now),
             Phase::Lingering(job, termination, silence) => self.check_lingering(job, termination, silence, now),
             Phase::Stopping(job, termination) => self.check_stopping(job, termination, now),
             Phase::Ending(killed) => self.check_killed(killed, now),
@@ -47,7 +50,7 @@ impl Watchdog {
         let is_killed = match &self.phase {
             Phase::Running(_, termination) => termination.has_killed(),
             Phase::Ending(_) => true,
-            Phase::Idle | Phase::Lingering(..) | Phase::Stopping(..) => false,
+            Phase::Idle | Phase::Suspended(..) | Phase::Lingering(..) | Phase::Stopping(..) => false,
         };
 
         if !is_killed {
@@ -91,6 +94,14 @@ impl Watchdog {
             return self.handle_main_exit(job, termination, now);
         }
 
+        if termination.awaits_lease(now)
+            && let Some(suspension) = job.suspend(now)
+        {
+            self.report_start(&mut job);
+            self.report(&self.attempt.clone(), &Report::Frozen);
+            return self.check_suspended(job, termination, suspension, now);
+        }
+
         job.signal(&mut termination, now);
         // A machine's shutdown has probably signalled the job already, so it is too late for a checkpoint.
         if self.signals.has_sigterm
@@ -119,6 +130,52 @@ impl Watchdog {
             self.report_start(&mut job);
         }
         self.phase = Phase::Running(job, termination);
+    }
+
+    /// Thaws a job that has a lease again, or else keeps it frozen for as long as it may wait.
+    fn check_suspended(
+        &mut self,
+        mut job: Box<Job>,
+        mut termination: Termination,
+        mut suspension: Suspension,
+        now: BootTime,
+    ) {
+        if self.signals.has_sigterm {
+            termination.kill(Cause::HandedBack, now);
+        }
+        let is_kill_due = termination.kill_time().is_some_and(|at| now >= at);
+
+        if !is_kill_due && now < termination.deadline() {
+            let frozen_for = suspension.duration(now);
+            job.freezes.record(frozen_for, now);
+
+            // The disk may have taken longer than the new lease.
+            if BootTime::now() < termination.deadline() {
+                return self.thaw(job, termination, suspension, frozen_for);
+            }
+        }
+
+        let agent_lost_at = self.agent.is_none().then_some(self.agent_seen_at);
+        if !is_kill_due && suspension.hold(agent_lost_at, now) {
+            self.phase = Phase::Suspended(job, termination, suspension);
+            return;
+        }
+
+        // Nothing is saved after this kill, because the cluster may have freed the attempt.
+        suspension.abort();
+        termination.kill(Cause::LeaseLost, now);
+        self.check_running(job, termination, now);
+    }
+
+    fn thaw(&mut self, job: Box<Job>, mut termination: Termination, suspension: Suspension, frozen_for: Duration) {
+        termination.postpone_timeout(frozen_for);
+        self.report(&self.attempt.clone(), &Report::Thawed { frozen_for });
+        if let Err(error) = suspension.thaw() {
+            log_error(format_args!("cannot thaw the job: {error}"));
+            termination.kill(Cause::LeaseLost, BootTime::now());
+        }
+
+        self.check_running(job, termination, BootTime::now());
     }
 
     /// Decides how long the job's other processes may run, now that its main process has exited.
@@ -225,6 +282,7 @@ impl Watchdog {
     /// Passes the job's output to the agent if there is any, and returns the attempt to report.
     fn ended_attempt(&mut self, job: &mut Job, mut end: JobEnd, lease_deadline: BootTime) -> EndedAttempt {
         end.ran_ms = BootTime::now().duration_since(job.started_at).as_millis().try_into().ok();
+        end.follows_thaw = job.freezes.was_thawed_recently(BootTime::now());
         let short = if self.has_lost_agent { None } else { job.take_short_output(end.warm.stays) };
         match short {
             Some(output) => end.output = output,

@@ -37,6 +37,7 @@ use super::{
     log_error,
     signals::Signals,
     silence::SilenceDetector,
+    suspension::Suspension,
     termination::Termination,
     timer::Timer,
     tree,
@@ -69,13 +70,16 @@ pub fn main(inherited: Inherited) -> ExitCode {
 ///
 /// ```text
 /// Running ─┬ the main process exits by itself ───── Lingering ─┬ SIGKILL ─ Ending ─┬ Idle
-///          ├ it was stopped, or died of SIGTERM ─── Stopping ──┘                   │
+///          ├ it was stopped, or died of SIGTERM ─── Stopping ──┤                   │
+///          ├ its lease expires, until the next ──── Suspended ─┘                   │
 ///          └ it has answered, and is frozen ───────────────────────────────────────┘
 /// ```
 enum Phase {
     /// There is no job.
     Idle,
     Running(Box<Job>, Termination),
+    /// The job is frozen until it has a lease again.
+    Suspended(Box<Job>, Termination, Suspension),
     /// The main process has ended by itself, but other processes may still write its last output. The main process is
     /// not reaped yet, so that its process group id cannot be reused.
     Lingering(Box<Job>, Termination, SilenceDetector),
@@ -110,6 +114,7 @@ impl Phase {
         let refusal = match (self, connection.try_clone()) {
             (Self::Running(job, _), Ok(stdin)) if is_current => job.enter(stdin).err().map(|error| error.message),
             (_, Err(error)) => Some(error.to_string()),
+            (Self::Suspended(..), _) if is_current => Some("the job is frozen until it has a lease again".to_owned()),
             _ => Some("the job has ended".to_owned()),
         };
 
@@ -120,9 +125,10 @@ impl Phase {
     /// The job's termination state; `None` once its main process is reaped.
     fn termination(&mut self) -> Option<&mut Termination> {
         match self {
-            Self::Running(_, termination) | Self::Stopping(_, termination) | Self::Lingering(_, termination, _) => {
-                Some(termination)
-            }
+            Self::Running(_, termination)
+            | Self::Suspended(_, termination, _)
+            | Self::Stopping(_, termination)
+            | Self::Lingering(_, termination, _) => Some(termination),
             Self::Idle | Self::Ending(_) => None,
         }
     }
@@ -149,6 +155,8 @@ struct Watchdog {
     /// Whether the agent process that started this watchdog is gone. If so, no process is kept warm for reuse, because
     /// the next agent process would not know of it.
     has_lost_agent: bool,
+    /// The last time at which an agent was connected.
+    agent_seen_at: BootTime,
     queue: LaunchQueue,
     /// The ended attempts that the agent has not confirmed yet.
     ends: UnconfirmedEnds,
@@ -183,6 +191,7 @@ impl Watchdog {
             phase: Phase::Idle,
             frozen: None,
             has_lost_agent: false,
+            agent_seen_at: BootTime::now(),
             queue: LaunchQueue::default(),
             ends: UnconfirmedEnds::default(),
             is_closed: false,
@@ -196,7 +205,12 @@ impl Watchdog {
 
     fn run(mut self) -> io::Result<()> {
         while !self.can_exit() {
+            let had_agent = self.agent.is_some();
             let events = self.wait()?;
+            if had_agent {
+                self.agent_seen_at = BootTime::now();
+            }
+
             if events.guardian_exited {
                 self.handle_guardian_exit();
             }
@@ -290,6 +304,9 @@ impl Watchdog {
         let due = match &self.phase {
             Phase::Running(job, termination) => {
                 job.dialogue.as_ref().and_then(Dialogue::next_check).into_iter().chain([termination.next_due()]).min()
+            }
+            Phase::Suspended(_, termination, suspension) => {
+                termination.kill_time().into_iter().chain([suspension.next_check()]).min()
             }
             Phase::Lingering(_, termination, silence) => Some(termination.next_due().min(silence.next_check())),
             Phase::Stopping(_, termination) => {

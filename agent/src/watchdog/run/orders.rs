@@ -144,7 +144,8 @@ impl Watchdog {
             killed.lease_deadline = killed.lease_deadline.max(*to);
         }
 
-        if let (Order::SetTimeout(timeout), Phase::Running(job, termination)) = (&order, &mut self.phase)
+        if let Order::SetTimeout(timeout) = &order
+            && let Phase::Running(job, termination) | Phase::Suspended(job, termination, _) = &mut self.phase
             && let Some(dialogue) = &mut job.dialogue
         {
             return dialogue.set_timeout(*timeout, termination);
@@ -168,6 +169,7 @@ impl Watchdog {
         let attempt = self.attempt.clone();
         let (job, deadline) = match &mut self.phase {
             Phase::Running(job, termination)
+            | Phase::Suspended(job, termination, _)
             | Phase::Stopping(job, termination)
             | Phase::Lingering(job, termination, _) => (job, termination.deadline()),
             Phase::Ending(KilledJob { job, lease_deadline, .. }) => (job, *lease_deadline),

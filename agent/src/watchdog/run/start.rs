@@ -15,7 +15,7 @@ use crate::{
         dialogue::Dialogue,
         ends::EndedAttempt,
         final_report::AttemptOutcome,
-        job::Job,
+        job::{Freezes, Job},
         launch::{Launch, QueuedLaunch},
         log_error, oom_score,
         termination::Termination,
@@ -89,6 +89,7 @@ impl Watchdog {
             return self.resume(&launch);
         }
 
+        let freezes = Freezes::new(&launch);
         let dialogue = Dialogue::open(&self.attempt, &launch)
             .map_err(|error| StartError::shortage("cannot create a socket", &error))?;
         let socket = dialogue.as_ref().map(|dialogue| Arc::clone(&dialogue.channel.theirs));
@@ -108,7 +109,8 @@ impl Watchdog {
 
         let checkpointing = launch.checkpoint.map(|settings| Checkpointing::new(&settings, &launch.private));
         let private = has_secrets.then_some(launch.private);
-        let job = Job::start(launch.image, options, buffers, private, dialogue, checkpointing, BootTime::now())?;
+        let mut job = Job::start(launch.image, options, buffers, private, dialogue, checkpointing, BootTime::now())?;
+        job.freezes = freezes;
         crate::failpoint!("watchdog::after-spawn");
 
         let timeout = launch.setup_timeout.or(launch.timeout);

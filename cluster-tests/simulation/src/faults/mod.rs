@@ -129,13 +129,14 @@ impl Nemesis<'_> {
         context.history().note(DRIVER, &key, Note::Fault(Fault { phase: Phase::End, ..fault }));
     }
 
-    /// Checks that workers which are cut off from the majority have killed their attempts when the lease ends.
+    /// Checks that workers which are cut off from the majority have frozen their attempts when the lease ends.
     async fn check_leases_end(&self, workers: &[String]) {
         if workers.is_empty() {
             return;
         }
         sleep(LEASE + POLL_INTERVAL).await;
-        for process in self.world.programs().processes().iter().filter(|process| workers.contains(&process.id)) {
+        for process in self.world.programs().unfrozen_processes().iter().filter(|process| workers.contains(&process.id))
+        {
             self.world.context.violation(format!("S3: attempt {} has outlived its lease", process.owner));
         }
     }
@@ -176,6 +177,7 @@ impl Nemesis<'_> {
             Target::AnyNode => Some(vec![self.world.node_machines().filter(is_free).choose(&mut rand::rng())?]),
             Target::LeaderAndFollower => Some(vec![leader?, *followers.first()?]),
             Target::TwoFollowers => Some(followers.get(..2)?.to_vec()),
+            Target::MostFollowers => Some(leader_with_followers(node_count / 2 + 1)?.split_off(1)),
             Target::Minority => leader_with_followers(node_count / 2 - 1),
             Target::Majority => leader_with_followers(node_count / 2),
             Target::AllNodes => leader_with_followers(node_count - 1),
@@ -190,7 +192,7 @@ impl Nemesis<'_> {
     fn left_without_majority(&self, kind: &Kind, targets: &[Machine]) -> Vec<Machine> {
         match (kind.action, kind.target) {
             (Action::Isolate, _) | (Action::Separate, Target::AllNodes) => targets.to_vec(),
-            (Action::Kill, Target::Majority) => self.world.other_nodes(targets),
+            (Action::Kill, Target::Majority | Target::MostFollowers) => self.world.other_nodes(targets),
             _ => Vec::new(),
         }
     }

@@ -8,7 +8,9 @@ mod training;
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
+    future::poll_fn,
     rc::Rc,
+    task::Poll,
     time::Duration,
 };
 
@@ -18,12 +20,14 @@ use cluster_tests::{
     workload,
 };
 use futures::FutureExt as _;
+use hodei_agent::host::clock::BootTime;
 use hodei_fleet::{
     process::{Outputs, Process, Program},
     sleep_duration,
 };
 use hodei_proto::v1::{AttemptRef, JobSpec, SmallBundle, command::Kind, file_selector::Of};
 use tokio::{
+    sync::watch,
     task::JoinSet,
     time::{Instant, sleep},
 };
@@ -41,8 +45,10 @@ const STEP_DURATION: Duration = Duration::from_millis(300);
 
 pub struct Programs {
     context: RunContext,
-    /// The running attempt of each job, by the job's id.
-    running: RefCell<BTreeMap<String, Running>>,
+    /// The running and the frozen attempts, by job id and number.
+    running: RefCell<BTreeMap<(String, u32), Running>>,
+    /// The highest attempt of each job that has started.
+    newest: RefCell<BTreeMap<String, u32>>,
     /// The ranks that have started in each round of a gang. The key is the gang's array and the round's fence.
     rounds: RefCell<BTreeMap<(String, u64), BTreeSet<String>>>,
     /// The tasks that save checkpoints. They are kept here so that a save can outlive the attempt that began it.
@@ -50,20 +56,26 @@ pub struct Programs {
 }
 
 struct Running {
-    attempt: u32,
     worker: String,
     needs: Capacity,
+    deadline: watch::Receiver<BootTime>,
+}
+
+impl Running {
+    fn is_frozen(&self) -> bool {
+        *self.deadline.borrow() <= BootTime::now()
+    }
 }
 
 /// An attempt counts as running until this guard is dropped.
 struct RunningGuard<'a> {
     programs: &'a Programs,
-    job: &'a str,
+    attempt: (String, u32),
 }
 
 impl Drop for RunningGuard<'_> {
     fn drop(&mut self) {
-        self.programs.running.borrow_mut().remove(self.job);
+        self.programs.running.borrow_mut().remove(&self.attempt);
     }
 }
 
@@ -78,7 +90,13 @@ struct Attempt {
 
 impl Programs {
     pub fn new(context: RunContext) -> Rc<Self> {
-        Rc::new(Self { context, running: RefCell::default(), rounds: RefCell::default(), saves: RefCell::default() })
+        Rc::new(Self {
+            context,
+            running: RefCell::default(),
+            newest: RefCell::default(),
+            rounds: RefCell::default(),
+            saves: RefCell::default(),
+        })
     }
 
     pub fn on(self: &Rc<Self>, worker: &str, offered: Capacity) -> Program {
@@ -94,19 +112,31 @@ impl Programs {
     }
 
     pub fn processes(&self) -> Vec<InventoryItem> {
-        let item = |(job, running): (&String, &Running)| InventoryItem {
+        self.list(|_| true)
+    }
+
+    pub fn unfrozen_processes(&self) -> Vec<InventoryItem> {
+        self.list(|running| !running.is_frozen())
+    }
+
+    fn list(&self, is_wanted: impl Fn(&Running) -> bool) -> Vec<InventoryItem> {
+        let item = |((job, attempt), running): (&(String, u32), &Running)| InventoryItem {
             what: "process".to_owned(),
             id: running.worker.clone(),
-            owner: format!("{job}/{}", running.attempt),
+            owner: format!("{job}/{attempt}"),
         };
-        self.running.borrow().iter().map(item).collect()
+        self.running.borrow().iter().filter(|(_, running)| is_wanted(running)).map(item).collect()
     }
 }
 
 impl Attempt {
     async fn run(self, offered: Capacity) {
         let Some(guard) = self.register(offered) else { return };
-        let outputs = self.execute().await;
+        let outputs = tokio::select! {
+            biased;
+            () = poll_fn(|_| self.poll_superseded()) => return,
+            outputs = self.execute() => outputs,
+        };
         drop(guard);
 
         let Some(packed) = outputs else { return self.process.exit(Outputs::None) };
@@ -120,32 +150,47 @@ impl Attempt {
         self.process.exit(Outputs::Uploaded(digest));
     }
 
+    /// Checks S3 whenever the attempt executes: a later attempt must not have started.
+    fn poll_superseded(&self) -> Poll<()> {
+        let AttemptRef { job_id: job, attempt, .. } = &self.id;
+        let newest = self.programs.newest.borrow()[job];
+        if newest == *attempt {
+            return Poll::Pending;
+        }
+
+        self.programs
+            .context
+            .violation(format!("S3: attempt {attempt} of job {job} runs after attempt {newest} began"));
+        Poll::Ready(())
+    }
+
     /// Counts the attempt as running, and checks S3 and S14. Returns `None` if another attempt of the job still runs.
     fn register(&self, offered: Capacity) -> Option<RunningGuard<'_>> {
         let Self { programs, id: AttemptRef { job_id: job, attempt, .. }, worker, .. } = self;
         let mut running = programs.running.borrow_mut();
-        if let Some(other) = running.get(job) {
-            programs
-                .context
-                .violation(format!("S3: attempts {} and {attempt} of job {job} run at once", other.attempt));
+        let mut of_job = running.range((job.clone(), 0)..=(job.clone(), u32::MAX));
+        if let Some(((_, other), _)) = of_job.find(|(_, other)| !other.is_frozen()) {
+            programs.context.violation(format!("S3: attempts {other} and {attempt} of job {job} run at once"));
             return None;
         }
+        programs.newest.borrow_mut().entry(job.clone()).and_modify(|it| *it = *attempt.max(it)).or_insert(*attempt);
 
         let resources = self.spec.resources.clone().unwrap_or_default();
         let needs =
             Capacity { slots: 1, cpu_millis: resources.cpu_millis, memory_mb: resources.memory_mb, reserved: false };
-        running.insert(job.clone(), Running { attempt: *attempt, worker: worker.clone(), needs });
+        let key = (job.clone(), *attempt);
+        running.insert(key.clone(), Running { worker: worker.clone(), needs, deadline: self.process.deadline() });
 
         // S14: the attempts on this worker must together fit into its capacity.
         let exceeds = |resource: fn(&Capacity) -> u64| {
-            let on_worker = running.values().filter(|other| other.worker == *worker);
+            let on_worker = running.values().filter(|other| other.worker == *worker && !other.is_frozen());
             let used: u64 = on_worker.map(|other| resource(&other.needs)).sum();
             used > resource(&offered)
         };
         if exceeds(|it| it.slots) || exceeds(|it| it.cpu_millis) || exceeds(|it| it.memory_mb) {
             programs.context.violation(format!("S14: with job {job}, worker {worker} runs more than it has room for"));
         }
-        Some(RunningGuard { programs, job })
+        Some(RunningGuard { programs, attempt: key })
     }
 
     /// Runs the job's program. Returns its outputs, if it has any.

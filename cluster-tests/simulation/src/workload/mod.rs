@@ -127,7 +127,10 @@ fn note_inventory(world: &World, live: Vec<String>, busy: bool) {
 }
 
 async fn set_retention(context: &RunContext, age_ms: u64) {
-    let request = SetRetentionRequest { age_ms: Some(age_ms), count: None };
-    retry_until_ok(context, |client| async move { client.cluster().set_retention(RunContext::ask(request)).await })
-        .await;
+    let request = &SetRetentionRequest { age_ms: Some(age_ms), ..SetRetentionRequest::default() };
+    retry_until_ok(
+        context,
+        |client| async move { client.cluster().set_retention(RunContext::ask(request.clone())).await },
+    )
+    .await;
 }

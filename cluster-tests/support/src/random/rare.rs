@@ -11,7 +11,7 @@ use hodei_state::{
     job::AttemptUsage,
     job::LogEnd,
     request::ONCE_LEVEL,
-    retention::Shortage,
+    retention::{SPACE_LEVEL, Shortage},
     shares::SAVED_SHARES_LEVEL,
     spec::Body,
 };
@@ -106,11 +106,16 @@ impl Dice {
             16 => self.secrets(state),
             17 if self.x.is_multiple_of(2) => {
                 let (pipeline, extensions) = (PipelineId(1 + u128::from(self.c % 5)), Extensions::default());
-                let (caller, command) = match self.b % 4 {
+                let (caller, command) = match self.b % if state.feature_level() >= SPACE_LEVEL { 6 } else { 4 } {
                     0 => (ADMIN, RetentionCommand::Configure { age_ms: None, count: Some(self.c.into()), extensions }),
                     1 => (node, RetentionCommand::NoteShortage { of: Shortage::Space, extensions }),
                     2 => (ADMIN, RetentionCommand::RemoveJob { job, extensions }),
-                    _ => (ADMIN, RetentionCommand::RemovePipeline { pipeline, extensions }),
+                    3 => (ADMIN, RetentionCommand::RemovePipeline { pipeline, extensions }),
+                    4 => (node, RetentionCommand::RemoveUploads { jobs: vec![job], extensions }),
+                    _ => {
+                        let bundles = state.bundles().map(|bundle| bundle.info.digest).collect();
+                        (node, RetentionCommand::ReleaseUploads { bundles, until: Millis(u64::MAX), extensions })
+                    }
                 };
                 (caller, command.into())
             }

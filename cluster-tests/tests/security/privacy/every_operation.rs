@@ -174,6 +174,8 @@ impl Objects {
             | "Renew"
             | "ListFindings"
             | "ListTeams"
+            | "ListHoldings"
+            | "CheckJob"
             | "ListCas"
             | "ListProviders"
             | "ListPools"

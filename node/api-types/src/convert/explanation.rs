@@ -112,6 +112,7 @@ fn note(state: &State, job: Option<JobId>, explanation: &Explanation) -> Option<
         Some(Blocker::SecretSource) => {
             explanation.outage.as_ref().map(|outage| format!("secret {}: {}", outage.secret, outage.error))
         }
+        Some(Blocker::Space) => Some("`hodei-node cluster space` shows which jobs to download and remove".to_owned()),
         Some(Blocker::MaxParallel) => {
             let array = job.and_then(|job| state.array(job)).filter(|array| !array.is_exhausted());
             array.and_then(|array| array_limit_text(array.max_parallel, array.tasks.unstarted()))
@@ -275,6 +276,7 @@ pub fn blocker(blocker: Blocker) -> &'static str {
         Blocker::Limit => "limit",
         Blocker::Share => "share",
         Blocker::SecretSource => "secret_source",
+        Blocker::Space => "space",
         Blocker::ClusterFull => "cluster_full",
         Blocker::EndsSoon => "ends_soon",
         Blocker::StartAt { .. } => "start_at",

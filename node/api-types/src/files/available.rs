@@ -66,12 +66,23 @@ pub fn check_retry(state: &State, id: JobId, of: JobId) -> Result<(), Status> {
     if state.job(id).is_some() || state.job(of).is_none_or(|job| !job.state.is_terminal()) {
         return Ok(());
     }
+    check_uploads(state, of)?;
     check_available(state, state.retried_files(of))?;
 
     // The retry of an array reuses the outputs of its successful tasks. If every task has succeeded, it reruns them all
     // instead, and needs no earlier outputs.
     let is_resumed = state.array(of).is_some_and(|array| array.tasks.succeeded < array.tasks.all && !array.is_gang());
     check_inherited_outputs(state, is_resumed.then_some(of))
+}
+
+/// Checks that the files that were sent with a job are still there.
+pub fn check_uploads(state: &State, job: JobId) -> Result<(), Status> {
+    if !state.has_lost_uploads(job) {
+        return Ok(());
+    }
+    Err(error::failed_precondition(format!(
+        "the files that job {job} got with --send or --input-file were removed to free disk space; send them again"
+    )))
 }
 
 /// A bundle's name in messages: its folder if it has one, and otherwise its job.

@@ -59,6 +59,8 @@ view! {
         pub age_ms: u64,
         /// The maximum number of ended jobs. Each task counts as one.
         pub count: u64,
+        /// If results fill the disks: `refuse` the files of the users who hold most, or `remove` their oldest results.
+        pub when_full: String,
     }
 }
 

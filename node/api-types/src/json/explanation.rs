@@ -43,6 +43,7 @@ pub struct Explanation {
     /// - `limit`: a limit is reached.
     /// - `share`: other queues or users go first under fair share.
     /// - `secret_source`: the source of a secret is down.
+    /// - `space`: it returns files, and its owner holds more than an equal share of the nearly full disks.
     /// - `cluster_full`: the nodes are short of memory.
     /// - `too_few_workers`: there are fewer suitable workers than its `machines`.
     /// - `recovery`: the cluster was restored, and earlier leases have not expired.

@@ -30,7 +30,7 @@ pub fn cluster() -> StatusResponse {
         state_hash: "00ff".into(),
         rights: "shared".into(),
         can_notify: true,
-        retention: Some(hodei_proto::v1::Retention { age_ms: 604_800_000, count: 100_000 }),
+        retention: Some(hodei_proto::v1::Retention { age_ms: 604_800_000, count: 100_000, when_full: "refuse".into() }),
         warnings: vec!["the disk is nearly full".into()],
         applied: position(),
         committed: position(),

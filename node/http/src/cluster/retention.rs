@@ -25,6 +25,9 @@ pub struct RetentionSettings {
     age_ms: Option<u64>,
     /// The maximum number of ended jobs to keep. Each task counts.
     count: Option<u64>,
+    /// If results fill the disks: `refuse` the files of the users who hold most, or `remove` their oldest results. Set
+    /// it in a request of its own.
+    when_full: Option<String>,
 }
 
 /// What a removal includes.
@@ -45,9 +48,11 @@ pub struct RemoveQuery {
 pub async fn set_retention(
     State(api): State<Api>,
     call: Call,
-    Body(RetentionSettings { age_ms, count }): Body<RetentionSettings>,
+    Body(RetentionSettings { age_ms, count, when_full }): Body<RetentionSettings>,
 ) -> Result<Json<json::Retention>, HttpError> {
-    Ok(Json(json::Retention::from(&api.cluster.set_retention(call, SetRetentionRequest { age_ms, count }).await?)))
+    Ok(Json(json::Retention::from(
+        &api.cluster.set_retention(call, SetRetentionRequest { age_ms, count, when_full }).await?,
+    )))
 }
 
 /// Remove an ended job or array with its output and files. For its owner and administrators.

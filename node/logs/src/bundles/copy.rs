@@ -16,7 +16,7 @@ use super::{
     receive::{SmallBundle, ended_early},
     with_timeout,
 };
-use crate::file::blocking;
+use crate::{file::blocking, shares::Sender};
 
 /// The maximum number of small bundles in one message, which limits it to 2 MiB.
 pub(super) const MAX_BATCH_BUNDLES: usize = 32;
@@ -33,14 +33,13 @@ pub(super) struct CopySource {
     pub written: watch::Receiver<u64>,
     /// Who may resume the upload on the other node, as in [`super::store::BundleStore::slot`].
     pub uploader: String,
-    /// As in [`PartUpload`].
-    pub earlier_bytes: u64,
+    pub sender: Sender,
 }
 
 impl CopySource {
     pub fn whole(info: BundleInfo, file: BundleFile) -> Self {
         let written = watch::channel(info.size).1;
-        Self { info, file: Arc::new(file), written, uploader: String::new(), earlier_bytes: 0 }
+        Self { info, file: Arc::new(file), written, uploader: String::new(), sender: Sender::default() }
     }
 }
 
@@ -50,7 +49,7 @@ impl Bundles {
     pub(super) async fn copy_small(&self, bundles: &[SmallBundle], holders: &[NodeId]) -> Result<Vec<NodeId>, Status> {
         let message = |small: &SmallBundle| UploadRequest {
             data: small.bytes.clone(),
-            ..first_request(&small.info, small.earlier_bytes)
+            ..first_request(&small.info, Sender::after(small.earlier_bytes))
         };
         let request = CopySmallBundlesRequest { bundles: bundles.iter().map(message).collect() };
         self.copy_to_members(holders, |node| {
@@ -112,7 +111,7 @@ impl Bundles {
 
     async fn copy_to(&self, node: NodeId, source: &CopySource, accepted: &Notify) -> Result<(), Status> {
         let (requests, body) = mpsc::channel(1);
-        let first = first_request(&source.info, source.earlier_bytes);
+        let first = first_request(&source.info, source.sender);
         let _ = requests.try_send(UploadRequest { uploader: source.uploader.clone(), ..first });
         let opening = async {
             let mut answers = self.shared.peers.copy_bundle(node, body).await?;
@@ -163,9 +162,14 @@ impl Bundles {
     }
 }
 
-fn first_request(info: &BundleInfo, earlier_bytes: u64) -> UploadRequest {
-    let part = (earlier_bytes > 0).then_some(PartUpload { earlier_bytes, bundle_bytes: 0 });
-    UploadRequest { bundle: Some(files::bundle(info)), part, ..UploadRequest::default() }
+fn first_request(info: &BundleInfo, Sender { owner, is_job, part }: Sender) -> UploadRequest {
+    UploadRequest {
+        bundle: Some(files::bundle(info)),
+        part: Some(part).filter(|part| *part != PartUpload::default()),
+        owner: owner.map_or_default(|owner| owner.to_string()),
+        is_from_job: is_job,
+        ..UploadRequest::default()
+    }
 }
 
 fn refused_by_all(failures: &[(NodeId, Status)], holders: &[NodeId]) -> Status {

@@ -271,7 +271,7 @@ impl Reservation {
         let space = self.bundles.hub.space().clone();
         // Exclude this reservation's own bytes from the usage. No removal frees them, so they could block it forever.
         let present: u64 = self.claims.iter().map(Claim::bytes).sum();
-        let claim = blocking(move || space.claim(present + bytes, present)).await;
+        let claim = blocking(move || space.claim_after(present, bytes)).await;
         self.claims.push(claim.map_err(|error| self.bundles.disk_error(&error))?);
         Ok(())
     }

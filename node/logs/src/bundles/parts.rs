@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use hodei_api_types::error;
 use hodei_bundle::parts::{self, Owner, PREFIX_LEN, PartedBundle, StagedPart};
+use hodei_proto::v1::PartUpload;
 use hodei_state::{
     State,
     command::{Command, PartsCommand},
@@ -30,9 +31,7 @@ pub struct PartSender {
     pub owner: UserId,
     /// `None` if the user sends it.
     pub attempt: Option<AttemptNumber>,
-    /// As in [`hodei_proto::v1::PartUpload`].
-    pub bundle_bytes: u64,
-    pub earlier_bytes: u64,
+    pub upload: PartUpload,
 }
 
 /// The result of [`Bundles::join`].
@@ -119,13 +118,17 @@ impl Bundles {
 
             let file = Arc::new(file);
             let bundle_bytes = parts::distinct_bytes(&bundle.parts);
-            let mut sender = PartSender { owner, attempt: None, bundle_bytes, earlier_bytes: 0 };
+            let staged: Vec<_> = staged.into_iter().filter(|it| missing.contains(&it.part.digest.0)).collect();
+            let total_bytes = staged.iter().map(|it| it.part.size).sum();
+            let upload = PartUpload { bundle_bytes, earlier_bytes: 0, upload_id: rand::random(), total_bytes };
+            let mut sender = PartSender { owner, attempt: None, upload };
+
             let mut uploads = Vec::new();
-            for StagedPart { part, start } in staged.into_iter().filter(|it| missing.contains(&it.part.digest.0)) {
+            for StagedPart { part, start } in staged {
                 let info = BundleInfo { digest: part.digest.0, size: part.size, ..BundleInfo::default() };
                 let uploader = Uploader { part: Some(sender), ..Uploader::default() };
                 uploads.push(self.ingest(info, uploader, Bytes::new(), bytes_of_file(file.clone(), start, part.size)));
-                sender.earlier_bytes += part.size;
+                sender.upload.earlier_bytes += part.size;
             }
             stream::iter(uploads).buffer_unordered(PARALLEL_PARTS).try_collect::<()>().await?;
 
@@ -189,6 +192,12 @@ impl Bundles {
         blocking(move || space.check_fit(bundle_bytes)).await.map_err(|error| self.disk_error(&error))
     }
 
+    pub(crate) fn end_reservations(&self) {
+        let state = self.hub.ledger().state();
+        let is_joined = |digest: &Digest| state.bundle_or_part(digest).is_some_and(|part| part.unclaimed == 0);
+        self.hub.space().with_shares(|shares| shares.end_reservations(is_joined));
+    }
+
     /// Frees the space of uploads that were given up, if this node lacks space.
     pub(super) async fn release_abandoned_parts(&self) -> Result<(), Status> {
         let state = self.hub.ledger().state();
@@ -199,7 +208,9 @@ impl Bundles {
             }
             std::mem::replace(&mut *mark, (Instant::now(), state.stamp())).1
         };
-        if !self.hub.space().is_used_up() && !self.hub.space().is_disk_short() {
+
+        let space = self.hub.space();
+        if !space.is_used_up() && !space.is_disk_short() && !space.with_shares(|shares| shares.is_tight()) {
             return Ok(());
         }
 

@@ -25,7 +25,7 @@ use super::{
     store::{Pin, Slot},
     with_timeout,
 };
-use crate::{file::blocking, space::Claim};
+use crate::{file::blocking, shares::Sender, space::Claim};
 
 /// After this long without data, a stream is presumed dead, and another stream may take over its partial upload.
 const STALE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -127,13 +127,12 @@ impl Writer {
 }
 
 impl Bundles {
-    /// Starts or resumes receiving a large bundle, and reserves disk space for its missing bytes. The
-    /// `earlier_bytes` of a part's upload do not count as used space.
+    /// Starts or resumes receiving a large bundle, and reserves disk space for its missing bytes.
     pub(super) async fn start_reception(
         &self,
         info: BundleInfo,
         uploader: String,
-        earlier_bytes: u64,
+        sender: Sender,
     ) -> Result<Reception, Status> {
         let pin = self.pin(info.digest);
         let busy = |_| error::unavailable(format!("node {} receives too many uploads", self.hub.node()));
@@ -152,7 +151,7 @@ impl Bundles {
                 *slot = None;
                 return Ok(Reception {
                     offset: info.size,
-                    source: CopySource { earlier_bytes, ..CopySource::whole(info, file) },
+                    source: CopySource { sender, ..CopySource::whole(info, file) },
                     writer: None,
                     _pin: pin,
                 });
@@ -162,7 +161,7 @@ impl Bundles {
             let earlier_upload = slot.take().filter(|partial| partial.info == info);
             let resumed = earlier_upload.and_then(|partial| Some((partial.open().ok()?, partial)));
             let offset = resumed.as_ref().map_or(0, |(_, partial)| partial.len);
-            let claim = space.claim(earlier_bytes + info.size, earlier_bytes + offset)?;
+            let claim = space.claim(&sender, info.digest, info.size, offset)?;
             let (file, partial) = match resumed {
                 Some(resumed) => resumed,
                 None => PartialUpload::create(store.partial_dir(), info).and_then(|new| Ok((new.open()?, new)))?,
@@ -171,7 +170,7 @@ impl Bundles {
 
             let file = Arc::new(file);
             let written = watch::Sender::new(offset);
-            let source = CopySource { info, file: file.clone(), written: written.subscribe(), uploader, earlier_bytes };
+            let source = CopySource { info, file: file.clone(), written: written.subscribe(), uploader, sender };
             let writer = Writer { slot, file, claim, written, _permit: permit };
             Ok(Reception { offset, source, writer: Some(writer), _pin: pin })
         });
@@ -233,7 +232,7 @@ impl Bundles {
             // One part's earlier bytes must not make the whole batch too large to ever fit.
             let earlier_bytes =
                 Some(earlier_bytes).filter(|n| *n > 0 && space.check_fit(n + bytes).is_ok()).unwrap_or(0);
-            let mut claim = space.claim(earlier_bytes + bytes, earlier_bytes)?;
+            let mut claim = space.claim_after(earlier_bytes, bytes)?;
             store.pack_files.write(|| records).map(|()| claim.spend(bytes))
         });
         writing.await.map_err(|error| self.disk_error(&error))
@@ -242,7 +241,7 @@ impl Bundles {
     /// Stores copies of small bundles for another node.
     pub fn store_small_copies(&self, request: CopySmallBundlesRequest) -> BoxFuture<'_, Result<(), Status>> {
         let small = |request: UploadRequest| {
-            let earlier_bytes = earlier_bytes(&request);
+            let earlier_bytes = sender(&request).part.earlier_bytes;
             let small = SmallBundle { info: named_bundle(&request)?, bytes: request.data, earlier_bytes };
             small.check().map(|()| small)
         };
@@ -262,8 +261,8 @@ impl Bundles {
                 return Err(error::invalid("bundle.size", "more than 64 KiB"));
             }
 
-            let earlier_bytes = earlier_bytes(&first);
-            let reception = bundles.start_reception(info, first.uploader, earlier_bytes).await?;
+            let sender = sender(&first);
+            let reception = bundles.start_reception(info, first.uploader, sender).await?;
             offset.ask_from(reception.offset);
             bundles.receive(reception, data(requests)).await.map(|()| info)
         })
@@ -317,8 +316,11 @@ pub fn named_bundle(first: &UploadRequest) -> Result<BundleInfo, Status> {
     Ok(files::bundle_info(bundle, "bundle")?)
 }
 
-fn earlier_bytes(first: &UploadRequest) -> u64 {
-    first.part.map_or(0, |part| part.earlier_bytes.min(hodei_bundle::MAX_SIZE))
+/// The sender that the first request of a copy names.
+fn sender(first: &UploadRequest) -> Sender {
+    let mut part = first.part.unwrap_or_default();
+    part.earlier_bytes = part.earlier_bytes.min(hodei_bundle::MAX_SIZE);
+    Sender { owner: first.owner.parse().ok(), is_job: first.is_from_job, part }
 }
 
 /// The data of the requests after the first. Empty ones are skipped, so that they do not reset the idle timeout.

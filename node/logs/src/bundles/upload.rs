@@ -35,7 +35,7 @@ use super::{
     receive::{Answers, SmallBundle, data, ended_early, wrong_digest},
     with_timeout,
 };
-use crate::{file::blocking, writer::SYNC_INTERVAL};
+use crate::{file::blocking, shares::Sender, writer::SYNC_INTERVAL};
 
 /// The maximum number of small bundles that wait for a sync. When the queue is full, uploads wait.
 pub(super) const QUEUE_CAPACITY: usize = 256;
@@ -68,6 +68,8 @@ pub(super) struct QueuedBundle {
 pub struct Uploader {
     /// `None`: an agent.
     pub user: Option<UserId>,
+    /// For an agent: the owner of its job.
+    pub job_owner: Option<UserId>,
     /// The caller that streams the bytes, and may resume the upload. `None` if this node has packed the bundle.
     pub caller: Option<Caller>,
     /// The user must send all bytes even if the cluster has them, because an upload gives the right to read the bundle.
@@ -77,8 +79,11 @@ pub struct Uploader {
 }
 
 impl Uploader {
-    fn earlier_bytes(&self) -> u64 {
-        self.part.map_or(0, |part| part.earlier_bytes)
+    fn sender(&self) -> Sender {
+        match self.part {
+            Some(part) => Sender { owner: Some(part.owner), is_job: part.attempt.is_some(), part: part.upload },
+            None => Sender { owner: self.user.or(self.job_owner), is_job: self.user.is_none(), ..Sender::default() },
+        }
     }
 }
 
@@ -155,7 +160,7 @@ impl Bundles {
             }
 
             if let Some(part) = uploader.part {
-                self.check_fit(part.bundle_bytes).await?;
+                self.check_fit(part.upload.bundle_bytes).await?;
             }
 
             // Another user's part must behave like an unknown digest, so it is refused only after its bytes.
@@ -200,7 +205,8 @@ impl Bundles {
             let others = if inline_bytes.is_empty() {
                 self.ingest_large(info, uploader, request_bytes).await?
             } else {
-                let small = SmallBundle { info, bytes: inline_bytes, earlier_bytes: uploader.earlier_bytes() };
+                let small =
+                    SmallBundle { info, bytes: inline_bytes, earlier_bytes: uploader.sender().part.earlier_bytes };
                 self.ingest_small(small, uploader.part, Flush::Batched).await?
             };
 
@@ -249,7 +255,7 @@ impl Bundles {
         request_bytes: RequestBytes,
     ) -> Result<Vec<NodeId>, Status> {
         let caller = uploader.caller.map_or_default(|caller| caller.to_string());
-        let reception = self.start_reception(info, caller, uploader.earlier_bytes()).await?;
+        let reception = self.start_reception(info, caller, uploader.sender()).await?;
         let source = reception.source.clone();
         let accepted = Notify::new();
 

@@ -73,11 +73,11 @@ impl Cluster {
     }
 
     fn begin_as(&self, user: u128, node: NodeId, packed: &Packed) -> Upload {
-        let caller = Some(Caller::User(hodei_state::ids::UserId(user)));
+        let user = hodei_state::ids::UserId(user);
         let (requests, body) = mpsc::channel(64);
         let answers = self.node(node).upload(
             packed.info,
-            crate::bundles::Uploader { caller, ..Default::default() },
+            crate::bundles::Uploader { user: Some(user), caller: Some(Caller::User(user)), ..Default::default() },
             Bytes::new(),
             ReceiverStream::new(body).map(Ok),
         );

@@ -75,6 +75,11 @@ def check_checkpoint(listed: Collection[str], directories: Collection[Path], to:
     """Raises an error if `directories` below `to` have a file that a checkpoint lacks. A database would take an old journal for its own."""
     expected = {to / path for path in listed}
     for directory in directories:
+        # The changes of a job's directory belong among the user's own files, unless an earlier download is there.
+        marker = to / directory / ".hodei-deleted"
+        if marker in expected and not marker.exists():
+            continue
+
         for path in (to / directory).rglob("*"):
             if not path.is_dir() and path not in expected:
                 raise FileExistsError(f"{path} is not part of this checkpoint; nothing was written: choose another directory")

@@ -53,6 +53,7 @@ BLOCKERS = {
     "draining": "the suitable workers are being drained",
     "none_takes_jobs": "the suitable workers are not accepting jobs",
     "secret_source": "the source of one of its secrets is down",
+    "space": "no disk space for more of its owner's results",
     "lacking": "the suitable workers are short of a resource, or fail their health check",
     "ends_soon": "the suitable workers shut down before its timeout would expire",
     "barred": "the suitable workers are restricted to other jobs",

@@ -8,7 +8,7 @@ use std::{
 
 use hodei_state::{
     State,
-    ids::{Caller, JobId, Mono, NodeId, SessionId, WorkerId},
+    ids::{Caller, JobId, Mono, NodeId, SessionId, UserId, WorkerId},
     index::queue::JobClass,
     job::Job,
     provider::ProvisionedWorker,
@@ -25,6 +25,7 @@ use crate::placement::{
     order::{overdue::Overdue, usage::RecentUsage},
     planner::{backfill::estimates::Estimates, blocked::BlockedClasses, reserved::Reservation, short_jobs::ShortJobs},
     start_checks::StartChecks,
+    verdict::Blocker,
 };
 
 /// How long a job that could run elsewhere waits for a better worker's heartbeat. The limit applies both per worker and
@@ -97,6 +98,8 @@ pub struct LeaderMemory {
     pub(crate) provision_progress: Option<WalkProgress>,
     /// The secret sources that are down.
     pub(crate) outages: Arc<Outages>,
+    /// The users for whose further files the nodes have no space.
+    pub(crate) over_share: Arc<BTreeSet<UserId>>,
     /// The maximum number of live attempts while the nodes are short of memory.
     pub(crate) attempt_cap: Option<u64>,
     pub(crate) start_checks: Arc<StartChecks>,
@@ -120,6 +123,7 @@ impl LeaderMemory {
             overdue: None,
             provision_progress: None,
             outages: Arc::default(),
+            over_share: Arc::default(),
             attempt_cap: None,
             start_checks: Arc::default(),
             array_failures: ArrayFailures::from_history(state),
@@ -267,8 +271,17 @@ impl LeaderMemory {
         })
     }
 
-    /// Whether a job needs a secret source that is down. Decodes the job's spec only during an outage.
-    pub(crate) fn awaits_source(&self, state: &State, job: JobId) -> bool {
-        !self.outages.is_empty() && state.spec(job).is_some_and(|spec| self.outage(state, &spec).is_some())
+    /// Why a job must not start, whatever the workers could do. Decodes the job's spec only during an outage.
+    pub(crate) fn postponement(&self, state: &State, job: JobId) -> Option<Blocker> {
+        if !self.outages.is_empty() && state.spec(job).is_some_and(|spec| self.outage(state, &spec).is_some()) {
+            return Some(Blocker::SecretSource);
+        }
+
+        let is_over_share = || state.job(job)?.owner.user().map(|user| self.over_share.contains(&user));
+        (!self.over_share.is_empty() && is_over_share()? && state.returns_files(job)).then_some(Blocker::Space)
+    }
+
+    pub(crate) fn is_postponed(&self, state: &State, job: JobId) -> bool {
+        self.postponement(state, job).is_some()
     }
 }

@@ -95,6 +95,8 @@ pub enum Blocker {
     },
     /// The job, or tasks of its array, have failed quickly on the workers that could take it now.
     FailedQuickly,
+    /// The job returns files, and its owner holds more than an equal share of the nodes' nearly full space.
+    Space,
 }
 
 impl Blocker {
@@ -139,6 +141,7 @@ impl Blocker {
             Self::TooFewWorkers => 29,
             Self::Recovery { .. } => 30,
             Self::FailedQuickly => 31,
+            Self::Space => 32,
         }
     }
 }

@@ -28,7 +28,7 @@ pub fn of(state: &State, command: &Command) -> Option<String> {
         Command::Retention(command) => match **command {
             RetentionCommand::RemoveJob { job, .. } => job.to_string(),
             RetentionCommand::RemovePipeline { pipeline, .. } => pipeline.to_string(),
-            RetentionCommand::Configure { .. } | RetentionCommand::NoteShortage { .. } => return None,
+            _ => return None,
         },
         Command::RevokeKey { key, .. } => key.to_string(),
         Command::PutSecret(put) => put.name.clone(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use hodei_common::blocking::spawn_blocking;
 use hodei_logs::measure::Pressure;
 use hodei_raft::Handle;
-use hodei_scheduler::{Retention, SpaceRequest, free_disk_space, remove_repeats, retention};
+use hodei_scheduler::{Retention, SpaceRequest, free_disk_space, remove_from_largest_owner, remove_repeats, retention};
 use hodei_state::{
     Counts, State,
     command::{Command, RetentionCommand},
@@ -58,12 +58,11 @@ fn kept_when_full(counts: &Counts, is_critical: bool) -> u64 {
 /// two copies, so two nodes with space are enough. The result is therefore the second smallest shortage, or that of the
 /// only node.
 fn pressure_to_relieve(mut nodes: Vec<Option<Pressure>>) -> Option<Pressure> {
-    nodes.sort_by_key(|pressure| pressure.map(|pressure| pressure.excess));
+    nodes.sort_by_key(|pressure| pressure.as_ref().map(|pressure| pressure.excess));
     let refuses_files = nodes.iter().flatten().any(|pressure| pressure.refuses_files);
     nodes.truncate(2);
     let swept_at = nodes.iter().flatten().map(|pressure| pressure.swept_at).min()?;
-    let excess = nodes.pop().flatten()?.excess;
-    Some(Pressure { excess, swept_at, refuses_files })
+    Some(Pressure { swept_at, refuses_files, ..nodes.pop().flatten()? })
 }
 
 /// Runs for as long as the leadership of `term` lasts.
@@ -108,12 +107,13 @@ impl Remover {
         keep.awaits_archive &= !hodei_state::armed!("bug::archive-not-awaited");
         let mut has_removed = false;
 
-        let state = self.handle.view().state;
-        let repeats = spawn_blocking(move || remove_repeats(&state, keep)).await.unwrap_or_default();
-        for command in repeats {
-            // A run with many jobs or tasks takes several commands.
-            while self.propose_change(command.clone()).await {
-                has_removed = true;
+        for choose in [remove_repeats, remove_from_largest_owner] {
+            let state = self.handle.view().state;
+            for command in spawn_blocking(move || choose(&state, keep)).await.unwrap_or_default() {
+                // A run with many jobs or tasks takes several commands.
+                while self.propose_change(command.clone()).await {
+                    has_removed = true;
+                }
             }
         }
 
@@ -126,7 +126,7 @@ impl Remover {
         has_removed
     }
 
-    /// Removes old jobs whenever too few nodes have disk space for logs and files. Never returns.
+    /// Frees space whenever too few nodes have disk space for logs and files. Never returns.
     async fn free_space(&self, warnings: &Warnings) {
         // The time of the last removal. A shortage that a node has measured before then is ignored, because the removal
         // may already have resolved it.
@@ -156,7 +156,7 @@ impl Remover {
             let ended_before = if pressure.refuses_files { now } else { Millis(now.0.saturating_sub(MIN_AGE_MS)) };
             let awaits_archive =
                 warnings.archive_fails_since.lock().is_none_or(|since| since.elapsed() < ARCHIVE_TIMEOUT);
-            let target = SpaceRequest { bytes, ended_before, awaits_archive };
+            let target = SpaceRequest { bytes, now, ended_before, awaits_archive };
 
             // First remove data that is no longer in use. Remove jobs only if there is no such data.
             let mut has_removed = self.remove_garbage().await;
@@ -173,7 +173,7 @@ impl Remover {
         self.remove_due(Retention { age_ms: u64::MAX, count: u64::MAX, awaits_archive: true }).await
     }
 
-    /// Removes the oldest jobs to free disk space. Returns whether any job was eligible.
+    /// Removes uploads or jobs to free disk space. Returns whether any was eligible.
     async fn remove_for_space(&self, target: SpaceRequest) -> bool {
         let state = self.handle.view().state;
         let started_at = Instant::now();
@@ -183,11 +183,11 @@ impl Remover {
             return false;
         }
 
-        tracing::warn!(
-            bytes = target.bytes,
-            "too few nodes have space for logs and files: the oldest jobs are removed"
-        );
-        self.record_shortage(Shortage::Space).await;
+        let removes_jobs = removals.iter().any(|command| !matches!(command, Command::Retention(_)));
+        tracing::warn!(bytes = target.bytes, removes_jobs, "too few nodes have space for logs and files: freeing some");
+        if removes_jobs {
+            self.record_shortage(Shortage::Space).await;
+        }
         for command in removals {
             while self.propose_change(command.clone()).await {}
         }

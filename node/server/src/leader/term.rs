@@ -88,6 +88,8 @@ pub struct Term {
     term: u64,
     clock: Clock,
     liveness: Liveness,
+    /// The last value of [`Handle::majority_since`].
+    majority_since: Option<Instant>,
     silence_detector: SilenceDetector,
     /// When to check next for silent workers and outages of secret sources.
     silence_check_at: Instant,
@@ -136,6 +138,7 @@ impl Term {
         let liveness = Liveness::elected(term, &state, clock.mono(now));
 
         Self {
+            majority_since: handle.majority_since(),
             handle,
             key_ring,
             warnings,
@@ -283,14 +286,14 @@ impl Term {
             Ok(view) => view.state,
             Err(error) => {
                 tracing::warn!(heartbeats = heartbeats.len(), %error, "heartbeats could not be confirmed");
-                // These workers did send heartbeats, so they must not count as silent. Restart the silence timers.
-                self.silence_detector = SilenceDetector::default();
                 return;
             }
         };
 
         hodei_state::failpoint!("lease::after-read-index");
         let now = self.clock.mono(Instant::now());
+        self.follow_majority(&state, now);
+
         // Extend the leases, record what each worker reports, and group the answers by gateway connection.
         let mut answers: BTreeMap<u64, Vec<WorkerGrants>> = BTreeMap::new();
         let may_pack = state.feature_level() >= PACKED_LEVEL;
@@ -398,8 +401,9 @@ impl Term {
     }
 
     /// Returns the commands that expire leases and detach silent workers. Returns none while the leader lags, because
-    /// it may have unread heartbeats. Periodically also records outages of secret sources and defects of workers.
+    /// it may have unread heartbeats. Periodically also records what the nodes and workers lack.
     fn check_liveness(&mut self, state: &State, now: Now, at: Instant) -> Vec<Command> {
+        self.follow_majority(state, now.mono);
         let is_behind = at < self.lag.postponed_until();
         let may_expire = at >= self.earliest_expiry(at);
         let mut commands = if may_expire { self.liveness.expire(state, now.mono) } else { Vec::new() };
@@ -409,10 +413,22 @@ impl Term {
                 commands.extend(self.silence_detector.detach_silent(state, self.liveness.memory(), now.mono));
             }
             self.liveness.record_outages(secret_sources::outages(&self.warnings, self.handle.node_id()));
+            self.liveness.record_over_share(self.warnings.over_share(self.handle.node_id()));
             self.warnings.set_defects(self.liveness.memory().defects());
             self.silence_check_at = at + SILENCE_CHECK_INTERVAL;
         }
         commands
+    }
+
+    /// Restarts all leases while this leader has no majority, and when it has one again. No heartbeat was confirmed
+    /// meanwhile, so the silence of a worker means nothing.
+    fn follow_majority(&mut self, state: &State, now: Mono) {
+        let since = self.handle.majority_since();
+        if since.is_none() || since != self.majority_since {
+            self.liveness.count_afresh(state, now);
+            self.silence_detector = SilenceDetector::default();
+        }
+        self.majority_since = since;
     }
 
     /// The time before which no lease expires.

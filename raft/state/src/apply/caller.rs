@@ -117,8 +117,10 @@ fn required_right(command: &Command) -> Right<'_> {
         | Command::RemoveProvider { .. }
         | Command::RemovePool { .. } => Right::Admin,
         Command::Retention(command) => match **command {
-            RetentionCommand::Configure { .. } => Right::Admin,
-            RetentionCommand::NoteShortage { .. } => Right::Node,
+            RetentionCommand::Configure { .. } | RetentionCommand::SetWhenFull { .. } => Right::Admin,
+            RetentionCommand::NoteShortage { .. }
+            | RetentionCommand::ReleaseUploads { .. }
+            | RetentionCommand::RemoveUploads { .. } => Right::Node,
             RetentionCommand::RemoveJob { job, .. } => Right::Owner(OwnedObject::JobRemoval(job)),
             RetentionCommand::RemovePipeline { pipeline, .. } => Right::Owner(OwnedObject::PipelineRemoval(pipeline)),
         },

@@ -146,7 +146,7 @@ impl Command {
             Self::Access(command) => command.feature_level(),
             Self::UpdateJob(_) => crate::model::timeout::UPDATE_LEVEL,
             Self::DrainWithOptions(_) => crate::model::maintenance::MAINTENANCE_LEVEL,
-            Self::Retention(_) => crate::model::retention::RETENTION_LEVEL,
+            Self::Retention(command) => command.feature_level(),
             Self::ReachTime { .. }
             | Self::ChangeCa(_)
             | Self::SettleRuns(_)

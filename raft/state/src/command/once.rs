@@ -75,8 +75,10 @@ impl Command {
             Self::ChangeCa(_) => Some("change CA"),
             Self::ConfigureScheduler { .. } | Self::ChangeScheduler(_) => Some("configure scheduler"),
             Self::Retention(command) => match **command {
-                RetentionCommand::Configure { .. } => Some("configure retention"),
+                RetentionCommand::Configure { .. } | RetentionCommand::SetWhenFull { .. } => Some("configure retention"),
                 RetentionCommand::NoteShortage { .. }
+                | RetentionCommand::ReleaseUploads { .. }
+                | RetentionCommand::RemoveUploads { .. }
                 | RetentionCommand::RemoveJob { .. }
                 | RetentionCommand::RemovePipeline { .. } => None,
             },

@@ -5,10 +5,12 @@ use hodei_state::{
     checkpoint::LeftBy,
     command::{
         AccessCommand, Command, CreateToken, Envelope, NodeHello, OrderWorker, PutSchedule, PutSecret, PutTemplate,
-        SaveCheckpoint, SubmitWithOptions,
+        RetentionCommand, SaveCheckpoint, SubmitWithOptions,
     },
     extensions::Extensions,
-    ids::{Caller, JobId, RequestId, Role, SecretId, TokenId, UserId, WorkerId},
+    files::{BundleInfo, JobFiles},
+    ids::{Caller, JobId, Millis, RequestId, Role, SecretId, TokenId, UserId, WorkerId},
+    retention::WhenFull,
     schedule::{MissedRuns, Overlap, Timing},
     service::AnonymousPulls,
     spec::Body,
@@ -21,7 +23,7 @@ use super::{
 };
 
 /// The rolling hash after the whole history.
-pub const HASH: &str = "6a72d54d1189ff11d87a4f67220db542";
+pub const HASH: &str = "2769da686072f71f7411bf16bd415bc0";
 
 pub fn history() -> Vec<(u64, Envelope)> {
     let mut history = History { entries: Vec::new() };
@@ -61,7 +63,32 @@ pub fn history() -> Vec<(u64, Envelope)> {
     submit(&mut history, 0x904, None, started_by);
 
     add_checkpoint_of_a_failure(&mut history);
+    free_space(&mut history);
     history.entries
+}
+
+/// An unused upload is released, and a cancelled job loses its upload.
+fn free_space(history: &mut History) {
+    let node = Caller::Node(1);
+    let set = RetentionCommand::SetWhenFull { when_full: WhenFull::Remove, extensions: Extensions::default() };
+    history.push(ADMIN, set.into());
+
+    let bundles = vec![[0x95; 32]];
+    let info = BundleInfo { digest: bundles[0], size: 9, unpacked: 9, files: 1 };
+    for _ in 0..2 {
+        history.push(node, Command::AddBundle { info, holders: vec![1], extensions: Extensions::default() });
+    }
+    let files = JobFiles { bundles: bundles.clone(), ..JobFiles::default() };
+    submit(history, 0x905, None, Extensions::default().with(SubmitWithOptions::FILES, &files));
+    history.push(ADMIN, Command::CancelJob { job: JobId(0x905), reason: String::new() });
+
+    let release =
+        RetentionCommand::ReleaseUploads { bundles, until: Millis(u64::MAX), extensions: Extensions::default() };
+    history.push(node, release.into());
+    history.push(
+        node,
+        RetentionCommand::RemoveUploads { jobs: vec![JobId(0x905)], extensions: Extensions::default() }.into(),
+    );
 }
 
 fn add_checkpoint_of_a_failure(history: &mut History) {

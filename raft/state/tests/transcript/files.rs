@@ -5,7 +5,9 @@ use std::{error::Error, fmt::Write as _};
 use hodei_state::{
     State,
     checkpoint::{CheckpointOptions, DEFAULT_INTERVAL_MS, Doubt, LeftBy, Resume},
-    command::{Command, Envelope, JobFinished, PartsCommand, SaveCheckpoint, StartJob, SubmitWithOptions},
+    command::{
+        Command, Envelope, JobFinished, PartsCommand, RetentionCommand, SaveCheckpoint, StartJob, SubmitWithOptions,
+    },
     extensions::Extensions,
     files::{BundleInfo, Digest, Input, JobFiles, Output},
     ids::{Caller, JobId, Millis, UserId},
@@ -40,6 +42,9 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
         }
         "store-part" | "join" | "release-parts" => Command::Parts(Box::new(parts(arguments)?)),
         "remove-files" => Command::RemoveFiles { extensions },
+        "remove-uploads" => {
+            RetentionCommand::RemoveUploads { jobs: vec![names::job(arguments.word(0)?)?], extensions }.into()
+        }
         "process-ended" => {
             let (attempt, by) = (arguments.attempt(arguments.word(0)?)?, names::session_ref(arguments.word(1)?)?);
             Command::ProcessEnded { attempt, by, extensions }
@@ -185,8 +190,11 @@ pub(super) fn query(state: &State, arguments: &Arguments<'_>) -> Parsed<Option<S
         }
         "needed" => {
             let uploads = list(state.used_uploads().map(|info| name(&info.digest)));
-            let pinned = list(state.pinned_bundles().iter().map(name));
-            format!("uploads {uploads}, pinned {pinned}, open jobs and schedules {:?}", state.count_bundle_users())
+            let holdings = hodei_scheduler::Holdings::of(state, state.stamp()).items;
+            let mut kept: Vec<_> = holdings.iter().filter(|it| it.is_kept).filter_map(|it| it.piece).collect();
+            kept.sort_by_key(|piece| piece.info.digest);
+            let kept = list(kept.iter().map(|piece| name(&piece.info.digest)));
+            format!("uploads {uploads}, kept {kept}, open jobs and schedules {:?}", state.count_bundle_users())
         }
         "files" => {
             let job = names::job(arguments.word(0)?)?;

@@ -5,14 +5,17 @@ use std::{
     fs::{self, File},
     io,
     path::{Component, Path, PathBuf},
-    slice, thread,
+    slice,
+    sync::Arc,
+    thread,
     time::Duration,
 };
 
-use hodei_bundle::{Error, OpenedDir, OpenedEntry, Selection, is_open_for_writing};
+use hodei_bundle::{Error, OpenedDir, OpenedEntry, Selection, changes::Baseline, is_open_for_writing};
 
 use super::{
     activity::{Activity, Entry, Role},
+    inputs::Inputs,
     task::{Content, Processes, SaveError},
 };
 use crate::{
@@ -33,6 +36,8 @@ const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub(super) struct Directories {
     /// The job's working directory.
     root: PathBuf,
+    /// Set if only the changes of the inputs are saved.
+    baseline: Option<Arc<Baseline>>,
     /// Relative to `root`. An empty path is `root` itself.
     paths: Vec<PathBuf>,
     /// How messages name the directories.
@@ -46,7 +51,21 @@ impl Directories {
         if !paths.iter().flat_map(|path| path.components()).all(|name| matches!(name, Component::Normal(_))) {
             return Err(TransferError::Permanent(format!("{name} is not a plain relative path")).into());
         }
-        Ok(Self { root: folder(private)?, paths, name })
+
+        let root = folder(private)?;
+        let is_whole = paths == [Path::new("")];
+        let baseline = if is_whole { Inputs { private, root: &root }.baseline()?.map(Arc::new) } else { None };
+        Ok(Self { root, baseline, paths, name })
+    }
+
+    pub fn inputs<'a>(&'a self, private: &'a Path) -> Inputs<'a> {
+        Inputs { private, root: &self.root }
+    }
+
+    /// Notes what the job's directory has now, so that checkpoints leave it out.
+    pub fn record_inputs(&self, private: &Path) -> Result<(), SaveError> {
+        let baseline = Baseline::of(&self.root).map_err(|error| self.classify(&error))?;
+        Ok(self.inputs(private).write_baseline(&baseline)?)
     }
 
     /// Creates the directories and their parents. They replace any links that were sent under their names.
@@ -101,7 +120,11 @@ impl Directories {
         }
 
         let subdirs = if self.paths.len() > 1 { &self.paths[..] } else { &[] };
-        OpenedDir::open(&self.root.join(self.bundle_root()), subdirs).map_err(|error| self.classify(&error))
+        let opened = match &self.baseline {
+            Some(baseline) => OpenedDir::open_changes(&self.root, Arc::clone(baseline)),
+            None => OpenedDir::open(&self.root.join(self.bundle_root()), subdirs),
+        };
+        opened.map_err(|error| self.classify(&error))
     }
 
     /// The entries as they are now, by the paths that the job knows.
@@ -163,7 +186,8 @@ impl Directories {
         let open_at = activity.open_at.map_or_default(|at| format!(" {}", at.0.as_nanos()));
         let selection = opened.selection();
         let dangling_links = Selection::dangling_links(slice::from_ref(selection));
-        let dangling_link = dangling_links.iter().find(|link| !self.leaves_job_directory(link));
+        let dangling_link =
+            dangling_links.iter().find(|link| self.baseline.is_none() && !self.leaves_job_directory(link));
         Content {
             fingerprint: format!("{}{open_at}", opened.fingerprint()),
             files: selection.files(),

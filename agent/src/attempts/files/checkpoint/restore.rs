@@ -17,24 +17,41 @@ use crate::{
     store::checkpoint::CheckpointDir,
 };
 
+/// What the node has said about a job's checkpoints.
+#[derive(Clone, Copy)]
+pub struct Resume<'a> {
+    /// The newest first.
+    pub checkpoints: &'a [Checkpoint],
+    /// See [`hodei_proto::v1::RunJob::saves_changes`].
+    pub saves_changes: bool,
+}
+
 impl Files {
-    /// Creates the directories, or fills them with the first of `checkpoints` that can be read. Says in the job's log
+    /// Creates the directories, or fills them with the first of the job's checkpoints that can be read. Says in the job's log
     /// which one that is, and notes in `dir` that the content is not new. The job's other inputs must be unpacked.
     pub async fn restore(
         &self,
         attempt: &Attempt,
         private: &Path,
         dir: &mut CheckpointDir,
-        checkpoints: &[Checkpoint],
+        resume: Resume<'_>,
         stop: &CancellationToken,
     ) -> Result<(), TransferError> {
         let helper = Helper::new(private, dir, &self.program);
-        let restored = match checkpoints {
-            [] => None,
-            _ => Some(self.unpack_newest(attempt, &helper, dir, checkpoints, stop).await?),
-        };
-        if restored.is_none() {
+        let saves_changes = resume.saves_changes && dir.is_whole_directory();
+        if saves_changes {
+            helper.run(Action::RecordInputs).await?;
+        }
+
+        let mut restored = None;
+        if resume.checkpoints.is_empty() {
             helper.run(Action::Create).await?;
+        } else if saves_changes {
+            helper.run(Action::MoveInputsAside).await?;
+            restored = Some(self.unpack_newest(attempt, &helper, dir, resume.checkpoints, stop).await?);
+            helper.run(Action::MoveInputsBack).await?;
+        } else {
+            restored = Some(self.unpack_newest(attempt, &helper, dir, resume.checkpoints, stop).await?);
         }
 
         // Content that cannot be inspected cannot be saved either. The first periodic inspection says why.

@@ -240,7 +240,8 @@ impl Saver {
             Ok(content) if self.should_save(&content) => return Some(content),
             _ if !self.dir.may_save => {}
             Ok(content) if content.files == 0 => {
-                self.failures.record_wait(&format!("{} is empty", self.dir.name()), Duration::ZERO);
+                let state = if self.dir.is_whole_directory() { "has no new files" } else { "is empty" };
+                self.failures.record_wait(&format!("{} {state}", self.dir.name()), Duration::ZERO);
             }
             Ok(_) if self.taken == self.dir.known => self.failures.clear(),
             Ok(_) => {}

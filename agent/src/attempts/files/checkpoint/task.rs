@@ -53,6 +53,11 @@ pub(super) enum Action {
     Create,
     /// Leaves the directories empty.
     Clear,
+    /// Notes the inputs, so that a checkpoint of the whole directory holds only their changes.
+    RecordInputs,
+    /// See [`super::inputs`].
+    MoveInputsAside,
+    MoveInputsBack,
     /// Adds an observation to the activity, and writes that to the task's file.
     Inspect(Processes, Activity),
     /// Writes a bundle of what a job has left to the task's file.
@@ -183,6 +188,11 @@ impl Task {
         match self.action {
             Action::Create => directories.create().map(|()| Content::default()),
             Action::Clear => directories.clear().map(|()| Content::default()),
+            Action::RecordInputs => directories.record_inputs(&self.private).map(|()| Content::default()),
+            Action::MoveInputsAside => {
+                Ok(directories.inputs(&self.private).move_aside().map(|()| Content::default())?)
+            }
+            Action::MoveInputsBack => Ok(directories.inputs(&self.private).move_back().map(|()| Content::default())?),
             Action::Inspect(processes, activity) => inspect(&directories, processes, activity, file),
             Action::Pack(target) => {
                 let opened = directories.open()?;

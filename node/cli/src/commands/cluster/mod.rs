@@ -4,6 +4,7 @@ mod members;
 mod remove;
 mod retention;
 mod set;
+mod space;
 mod status;
 mod test_alert;
 mod transfer_leader;
@@ -26,6 +27,8 @@ pub enum Command {
     Set(set::Args),
     /// Show or change how long ended jobs are kept
     Retention(retention::Args),
+    /// Show who holds how much disk space
+    Space(space::Args),
     /// Remove a node permanently
     Remove(remove::Args),
     /// Transfer leadership to another node
@@ -44,6 +47,7 @@ impl Command {
             Self::Members(args) => Box::pin(args.run(global)),
             Self::Set(args) => Box::pin(args.run(global)),
             Self::Retention(args) => Box::pin(args.run(global)),
+            Self::Space(args) => Box::pin(args.run(global)),
             Self::Remove(args) => Box::pin(args.run(global)),
             Self::TransferLeader(args) => Box::pin(args.run(global)),
             Self::TestAlert(args) => Box::pin(args.run(global)),

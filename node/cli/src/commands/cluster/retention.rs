@@ -21,6 +21,9 @@ pub struct Args {
     /// Keep at most this many ended jobs; each task counts
     #[arg(long, value_name = "N")]
     count: Option<u64>,
+    /// If results fill the disks: refuse the files of the users who hold most, or remove their oldest results
+    #[arg(long, value_name = "ACTION", value_parser = ["refuse", "remove"], conflicts_with_all = ["age", "count"])]
+    when_full: Option<String>,
 }
 
 impl Args {
@@ -28,15 +31,19 @@ impl Args {
         let client = global.client()?;
         let count = self.count;
         let age_ms = self.age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
-        let retention = if age_ms.is_some() || count.is_some() {
-            client.write(&SetRetentionRequest { age_ms, count }).await?
+        let retention = if age_ms.is_some() || count.is_some() || self.when_full.is_some() {
+            client.write(&SetRetentionRequest { age_ms, count, when_full: self.when_full }).await?
         } else {
             let status = client.read(&StatusRequest::default()).await?;
             status.retention.ok_or_else(|| Failure::other("this node is too old to have settings for retention"))?
         };
 
         let age = output::span_text(retention.age_ms);
-        let text = format!("ended jobs are kept for {age}, and at most {} of them", retention.count);
+        let when_full = if retention.when_full == "refuse" { "they stay" } else { "the oldest are removed" };
+        let text = format!(
+            "ended jobs are kept for {age}, and at most {} of them\nif results fill the disks, {when_full}",
+            retention.count
+        );
         output::print_value(global.output, &text, json::Retention::from(&retention), &age)
     }
 }

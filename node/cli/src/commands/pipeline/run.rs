@@ -245,20 +245,30 @@ impl Args {
             None => team_flag.resolve_existing(&client, None).await?,
         };
 
-        let request = RunPipelineRequest {
+        let mut request = RunPipelineRequest {
             team,
             charged_team: team_flag.charged_team().unwrap_or_default(),
-            bundles: self.uploads.upload(&client, fetch.directory(), global.output).await?,
             id: Uuid::now_v7().to_string(),
             file,
             template: self.file.template.unwrap_or_default(),
             params,
             idempotency_key: self.idempotency_key,
-            check_only: false,
             labels: Pair::map(self.label),
             replace: self.replace.unwrap_or_default(),
             notify: notifications::to_wire(self.notify.value()),
+            ..RunPipelineRequest::default()
         };
+
+        // A repeated run is answered with its first pipeline, whatever has changed since.
+        let check = async {
+            if request.idempotency_key.is_empty() {
+                let id = Uuid::now_v7().to_string();
+                client.write(&RunPipelineRequest { id, check_only: true, dry_run: true, ..request.clone() }).await?;
+            }
+            Ok(())
+        };
+        request.bundles = self.uploads.upload_after(check, &client, fetch.directory(), global.output).await?;
+
         let printed_warnings = plan.map_or_default(|plan| plan.warnings);
         Ok(PreparedRun { client: client.with_min_timeout(SUBMIT_TIMEOUT), request, printed_warnings })
     }

@@ -10,6 +10,7 @@ use hodei_api_types::{
     error::code::UNKNOWN_BUNDLE,
     files::{describe_lost_bundles, name_of_bundle},
 };
+use hodei_bundle::changes::DELETED_LIST;
 use hodei_bundle::{Error, Index, Pattern, check_edits, check_kinds, choose_if, unpack_if};
 use hodei_client::{
     download::{BundleReader, Source},
@@ -281,9 +282,14 @@ impl Download {
     /// Fails if a file of an earlier download would stay. A database would take an old journal for its own.
     fn check_exact(&self, placed: &PlacedBundle, index: &Index) -> Result<(), Error> {
         let root = self.to.join(&placed.folder);
+
+        // The changes of a job's directory belong among the user's own files, unless an earlier download is there.
+        if index.find(Path::new(DELETED_LIST)).is_some() && !root.join(DELETED_LIST).exists() {
+            return Ok(());
+        }
+
         let mut matched = vec![false; self.patterns.len()];
         let mut is_wanted = self.filter(placed, &mut matched)?;
-
         let mut unvisited: Vec<PathBuf> = self.exact_directories.iter().map(PathBuf::from).collect();
         while let Some(directory) = unvisited.pop() {
             for entry in root.join(&directory).read_dir().into_iter().flatten().flatten() {

@@ -65,7 +65,7 @@ impl<'a> PartUploader<'a> {
         let cache_file = blocking(move || CacheFile::new(owner, &roots)).await;
 
         for _ in 0..MAX_TRIES {
-            // Nodes delete old results for an upload's space, so one that can never fit must fail at its first part. The
+            // Nodes delete old jobs for an upload's space, so one that can never fit must fail at its first part. The
             // size of the files stands in for that of the bundle, unless the nodes refuse it.
             let bundle = match self.send_parts(selection, &cache_file, selection.bytes()).await {
                 Err(failure) if failure.code == NO_SPACE && failure.field.is_some() => {
@@ -107,8 +107,9 @@ impl<'a> PartUploader<'a> {
         // If an upload fails, the receiver is dropped, which ends the packing.
         let new_bytes = AtomicU64::new(0);
         let parts = stream::poll_fn(move |cx| receiver.poll_recv(cx));
-        let uploads =
-            parts.map(|part| self.upload_part(part, bundle_bytes, &new_bytes)).buffer_unordered(PARALLEL_UPLOADS);
+        let upload =
+            PartUpload { bundle_bytes, earlier_bytes: 0, upload_id: rand::random(), total_bytes: bundle_bytes };
+        let uploads = parts.map(|part| self.upload_part(part, upload, &new_bytes)).buffer_unordered(PARALLEL_UPLOADS);
         let ((packed, _bar), uploaded) = tokio::join!(packing, uploads.try_collect::<()>());
 
         uploaded.map_err(upload_failure)?;
@@ -128,7 +129,7 @@ impl<'a> PartUploader<'a> {
         Ok(cache)
     }
 
-    async fn upload_part(&self, packed: PackedPart, bundle_bytes: u64, new_bytes: &AtomicU64) -> Result<(), Failure> {
+    async fn upload_part(&self, packed: PackedPart, upload: PartUpload, new_bytes: &AtomicU64) -> Result<(), Failure> {
         let PackedPart { part: Part { digest, size }, file } = packed;
         if self.client.find_parts(vec![digest.0.to_vec()]).await?.missing.is_empty() {
             return Ok(());
@@ -136,7 +137,7 @@ impl<'a> PartUploader<'a> {
 
         let bundle = Bundle { digest: digest.to_string(), size, ..Bundle::default() };
         let earlier_bytes = new_bytes.fetch_add(size, Relaxed);
-        self.client.upload_part(bundle, PartUpload { bundle_bytes, earlier_bytes }, file).await
+        self.client.upload_part(bundle, PartUpload { earlier_bytes, ..upload }, file).await
     }
 }
 

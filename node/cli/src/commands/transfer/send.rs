@@ -14,6 +14,8 @@ use hodei_client::stdio::text_to_reader;
 use hodei_proto::v1::{Bundle, JobSpec};
 use indicatif::HumanBytes;
 
+/// A smaller upload takes no longer than a check of its submission.
+const MAX_UNCHECKED_BYTES: u64 = 256 << 10;
 use super::{bar::Bar, blocking, describe, files_text, parts::PartUploader};
 use crate::{
     client::Client,
@@ -130,8 +132,22 @@ impl Uploads {
         fetch_dir: Option<&Path>,
         format: Format,
     ) -> Result<Vec<String>, Failure> {
+        self.upload_after(async { Ok(()) }, client, fetch_dir, format).await
+    }
+
+    /// Like [`Self::upload`]. Before a large upload, `check` asks the cluster whether it would take the submission.
+    pub async fn upload_after(
+        &self,
+        check: impl Future<Output = Result<(), Failure>>,
+        client: &Client,
+        fetch_dir: Option<&Path>,
+        format: Format,
+    ) -> Result<Vec<String>, Failure> {
         let selections = self.select(fetch_dir, format).await?;
         selections.iter().try_for_each(check_not_all_ignored)?;
+        if selections.iter().map(Selection::bytes).sum::<u64>() > MAX_UNCHECKED_BYTES {
+            check.await?;
+        }
 
         let mut digests = Vec::new();
         let mut parts = PartUploader::new(client);

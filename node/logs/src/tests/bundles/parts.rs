@@ -6,6 +6,8 @@ use hodei_bundle::parts::{PartCache, Stage, bundle_digest};
 use hodei_state::{files::Digest, ids::UserId, parts::PARTS_LEVEL};
 use hodei_test_support::fixture::enrolment;
 
+use hodei_proto::v1::PartUpload;
+
 use super::*;
 use crate::bundles::{Joined, PartSender, Uploader};
 
@@ -50,7 +52,7 @@ impl Cluster {
 }
 
 fn sender(owner: UserId) -> Option<PartSender> {
-    Some(PartSender { owner, attempt: None, bundle_bytes: 0, earlier_bytes: 0 })
+    Some(PartSender { owner, attempt: None, upload: PartUpload::default() })
 }
 
 fn digests(parts: &[Packed]) -> Vec<Digest> {
@@ -191,7 +193,8 @@ async fn a_begun_upload_is_finished_and_an_abandoned_one_frees_a_full_node() {
     let cluster = Cluster::with_parts(3);
     let parts = parts_of(ANA);
     cluster.limit(1, LARGE as u64 + 50_000).await;
-    let too_large = sender(ANA).map(|sender| PartSender { bundle_bytes: 2 * LARGE as u64, ..sender });
+    let too_large = sender(ANA)
+        .map(|sender| PartSender { upload: PartUpload { bundle_bytes: 2 * LARGE as u64, ..sender.upload }, ..sender });
     let refusal = cluster.send(1, too_large, &parts[0]).await.unwrap_err();
     assert_eq!(error::detail(&refusal).unwrap().field, "bundle.size");
 
@@ -199,7 +202,10 @@ async fn a_begun_upload_is_finished_and_an_abandoned_one_frees_a_full_node() {
     let other = Packed::new(100_000);
     cluster.upload(1, &other).await.unwrap();
     cluster.send(1, sender(ANA), &parts[1]).await.unwrap();
-    let next = sender(ANA).map(|sender| PartSender { earlier_bytes: parts[1].info.size, ..sender });
+    let next = sender(ANA).map(|sender| PartSender {
+        upload: PartUpload { earlier_bytes: parts[1].info.size, ..sender.upload },
+        ..sender
+    });
     cluster.send(1, next, &parts[2]).await.unwrap();
     assert_eq!(code(cluster.upload(1, &Packed::new(100_000)).await), error::code::NO_SPACE);
 
@@ -231,7 +237,8 @@ async fn stray_parts_displace_finished_jobs_only_while_an_upload_is_held_up() {
     assert_eq!(code(cluster.upload(1, &Packed::new(100_000)).await), error::code::NO_SPACE);
     assert_eq!(excess().await, 0, "a new upload waits until the stray parts are released");
 
-    let begun = sender(BOB).map(|sender| PartSender { earlier_bytes: 1, ..sender });
+    let begun =
+        sender(BOB).map(|sender| PartSender { upload: PartUpload { earlier_bytes: 1, ..sender.upload }, ..sender });
     assert_eq!(code(cluster.send(1, begun, &parts_of(BOB)[1]).await), error::code::NO_SPACE);
     assert!(excess().await > 0);
 }

@@ -291,10 +291,8 @@ impl Backlog {
         for (order, class) in queue.heads().take(MAX_HEADS) {
             let job = state.queued_job(order);
             let job_blocker = job.and_then(|job| {
-                if memory.is_some_and(|memory| memory.awaits_source(state, job.id)) {
-                    return Some(Blocker::SecretSource);
-                }
-                reserved.blocking_limit(state, job, order).map(|_| Blocker::Limit)
+                let postponement = memory.and_then(|memory| memory.postponement(state, job.id));
+                postponement.or_else(|| reserved.blocking_limit(state, job, order).map(|_| Blocker::Limit))
             });
 
             // Users see jobs with equal requirements as one class, even if their owners differ.

@@ -278,7 +278,8 @@ fn explain_pending(
     let waits_as_pipeline = pipeline_limit.is_some();
     let full_limit = pipeline_limit.or_else(|| reserved.blocking_limit_at(state, job?, precedence));
     let outage = memory.and_then(|memory| memory.outage(state, spec));
-    let mut blocker = job_blocker(state, now, job, outage.is_some(), full_limit.is_some());
+    let postponement = outage.as_ref().map(|_| Blocker::SecretSource).or_else(|| memory?.postponement(state, job?.id));
+    let mut blocker = job_blocker(state, now, job, postponement, full_limit.is_some());
     if blocker.is_none() {
         blocker = apply_attempt_cap(judge.blocker(&workers), state, memory, ahead.unwrap_or_default());
     }
@@ -357,7 +358,13 @@ fn is_queued(state: &State, job: &Job, now: Now) -> bool {
 }
 
 /// The blocker that would keep a job waiting even if a worker were free.
-fn job_blocker(state: &State, now: Now, job: Option<&Job>, has_outage: bool, has_full_limit: bool) -> Option<Blocker> {
+fn job_blocker(
+    state: &State,
+    now: Now,
+    job: Option<&Job>,
+    postponement: Option<Blocker>,
+    has_full_limit: bool,
+) -> Option<Blocker> {
     let backoff = job.and_then(|job| job.not_before).filter(|until| *until > now.stamp);
     let prerequisite = job.and_then(|job| unmet_prerequisite(state, job.id));
     let start_at = job.filter(|job| job.attempt == 0).and_then(|job| state.job_options(job.id)?.start_at);
@@ -366,7 +373,7 @@ fn job_blocker(state: &State, now: Now, job: Option<&Job>, has_outage: bool, has
         _ if job.is_some_and(|job| state.hold(job).is_some()) => Some(Blocker::Held),
         _ if job.is_some_and(|job| state.pipeline_limit(job).is_some()) => Some(Blocker::Limit),
         _ if prerequisite.is_some() => prerequisite,
-        _ if has_outage && (backoff.is_none() || start_at.is_none()) => Some(Blocker::SecretSource),
+        _ if postponement.is_some() && (backoff.is_none() || start_at.is_none()) => postponement,
         Some(until) => match start_at {
             Some(at) if until == DEFERRED || until.0 == at.0 => Some(Blocker::StartAt { at }),
             _ => Some(Blocker::of_delay(state, job, until)),

@@ -61,8 +61,8 @@ pub fn waits(state: &State, memory: Option<&LeaderMemory>, now: Now, jobs: &[Job
         let spec = &demand.spec;
         let limit =
             state.pipeline_limit(job).or_else(|| reserved.blocking_limit(state, job, state.queue_position(job, spec)));
-        let has_outage = memory.is_some_and(|memory| memory.outage(state, spec).is_some());
-        if let Some(blocker) = job_blocker(state, now, Some(job), has_outage, limit.is_some()) {
+        let postponement = memory.and_then(|memory| memory.postponement(state, job.id));
+        if let Some(blocker) = job_blocker(state, now, Some(job), postponement, limit.is_some()) {
             return Some(Wait { blocker, limit: limit.filter(|_| blocker == Blocker::Limit), misfit: None });
         }
 

@@ -31,8 +31,8 @@ impl Lease {
         Self { last_extension, ..Self::default() }
     }
 
-    pub(super) fn lost_at(&self, live: &LiveAttempt) -> Mono {
-        self.last_extension.plus(lease_ms(live.lost_after_ms))
+    pub(super) fn lost_at(&self, live: &LiveAttempt, stamps: StampConverter) -> Mono {
+        self.last_extension.max(stamps.outage_end).plus(lease_ms(live.lost_after_ms))
     }
 
     /// When the leader must next propose that the attempt is lost or overdue.
@@ -41,7 +41,7 @@ impl Lease {
             return self.repeat_at;
         }
 
-        let lost_at = self.lost_at(live);
+        let lost_at = self.lost_at(live, stamps);
         let Some((started_at, allowed_ms)) = live.time_limit() else { return lost_at };
         let overdue_at = stamps.after(started_at, allowed_ms.saturating_add(BACKSTOP_DELAY_MS));
         overdue_at.max(self.repeat_at).min(lost_at)
@@ -61,6 +61,8 @@ pub(super) struct StampConverter {
     /// [`State::stepped_ms`] of the last observed state. It is subtracted from all stamps, so clock steps have no
     /// effect.
     stepped_ms: u64,
+    /// When the last outage of this term ended. No lease counts from an earlier time.
+    outage_end: Mono,
 }
 
 /// A stamp, and the monotonic time at which the leader saw it.
@@ -80,7 +82,12 @@ impl StampConverter {
     pub(super) fn elected(state: &State, now: Mono) -> Self {
         let stepped_ms = state.stepped_ms();
         let first = Observation { stamp: state.stamp().minus(stepped_ms), at: now };
-        Self { at_election: first, best: first, stepped_ms }
+        Self { at_election: first, best: first, stepped_ms, outage_end: Mono(0) }
+    }
+
+    /// An outage counts like an election, because attempts were frozen for an unknown part of it.
+    pub(super) fn after_outage(state: &State, now: Mono) -> Self {
+        Self { outage_end: now, ..Self::elected(state, now) }
     }
 
     pub(super) fn observe(&mut self, state: &State, now: Mono) {

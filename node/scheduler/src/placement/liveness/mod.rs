@@ -4,7 +4,7 @@
 //! An agent may run an attempt until `send time of the newest granted heartbeat + lost_after`, by the agent's clock.
 //! The leader counts the attempt as lost at `last extension + lost_after + margin`. The last extension is the time at
 //! which the leader received such a heartbeat. A heartbeat is never received before it was sent, so the agent always
-//! gives up before the leader does. Three rules make this sound:
+//! freezes the attempt before the leader frees it. Until then, a grant may thaw it. Three rules make this sound:
 //!
 //! - **Confirmed only.** The leader calls [`Liveness::confirm`] for a heartbeat only after a read index that began
 //!   after the receipt of the heartbeat has been applied. A leader or gateway that is cut off from the majority
@@ -14,6 +14,9 @@
 //!   attempt, which is later than any extension of this term.
 //! - **By name.** Each extension names the attempt and its fence, and the session must own both the worker and the
 //!   attempt.
+//!
+//! Counting from a later time is always safe. A leader does so after an outage ([`Liveness::count_afresh`]), so that
+//! frozen attempts continue.
 //!
 //! Heartbeats are never written to the state. This module never ends an attempt itself: it only yields the command
 //! `AttemptLost`, which does.
@@ -31,7 +34,7 @@ use std::{
 use hodei_state::{
     State,
     command::Command,
-    ids::{AttemptRef, Caller, JobId, Mono, NodeId, Now, WorkerId},
+    ids::{AttemptRef, Caller, JobId, Mono, NodeId, Now, UserId, WorkerId},
     index::{LiveAttempt, LiveKey, stop_ms},
     invalid::truncate,
     registry::SessionRef,
@@ -106,6 +109,14 @@ impl Liveness {
         liveness
     }
 
+    /// Counts all leases and timeouts from now, as a new leader would. A closing lease stays closed.
+    pub fn count_afresh(&mut self, state: &State, now: Mono) {
+        // The entries of `due` are now too early. `expire` corrects each when it reaches it.
+        if !hodei_state::armed!("bug::outage-closes-leases") {
+            self.stamps = StampConverter::after_outage(state, now);
+        }
+    }
+
     /// The term that this table belongs to.
     pub fn term(&self) -> u64 {
         self.term
@@ -137,13 +148,14 @@ impl Liveness {
         sorted_attempts.sort_unstable();
         let mut cursor = sorted_attempts.into_iter().peekable();
         let mut extended = Vec::with_capacity(attempts.len());
+        let stamps = self.stamps;
         self.update(state, on.worker, Some(received), |id, live, lease| {
             while cursor.peek().is_some_and(|attempt| *attempt < id) {
                 cursor.next();
             }
             let is_in_heartbeat = cursor.peek() == Some(&id);
             let is_owned = live.session == on.session || hodei_state::armed!("bug::grant-to-anybody");
-            if is_in_heartbeat && is_owned && may_extend(state, id, live, lease, now) {
+            if is_in_heartbeat && is_owned && may_extend(state, id, live, lease, stamps, now) {
                 lease.last_extension = lease.last_extension.max(received);
                 extended.push(id);
             }
@@ -218,6 +230,11 @@ impl Liveness {
         self.memory.outages = Arc::new(outages);
     }
 
+    /// Records whose jobs with outputs or checkpoints must wait for disk space.
+    pub fn record_over_share(&mut self, users: BTreeSet<UserId>) {
+        self.memory.over_share = Arc::new(users);
+    }
+
     /// Stops the number of live attempts from growing, while the nodes are short of memory. The first call caps the
     /// attempts at their current number. The cap is never below `at_least`. `None` lifts the cap.
     pub fn cap_attempts(&mut self, state: &State, at_least: Option<u64>) {
@@ -282,7 +299,7 @@ impl Liveness {
                 if now < lease.due(live, stamps) || commands.len() == MAX_COMMANDS {
                     return;
                 }
-                lease.closing |= now >= lease.lost_at(live);
+                lease.closing |= now >= lease.lost_at(live, stamps);
                 lease.repeat_at = now.plus(REPROPOSE_INTERVAL_MS);
                 commands.push(if lease.closing {
                     Command::AttemptLost { attempt }
@@ -389,12 +406,19 @@ impl Liveness {
 
 /// Whether an attempt's lease may be extended now. An attempt that must stop is extended only for [`stop_ms`],
 /// which starts at the first call that sees the request to stop.
-fn may_extend(state: &State, id: AttemptRef, live: &LiveAttempt, lease: &mut Lease, now: Mono) -> bool {
+fn may_extend(
+    state: &State,
+    id: AttemptRef,
+    live: &LiveAttempt,
+    lease: &mut Lease,
+    stamps: StampConverter,
+    now: Mono,
+) -> bool {
     if live.must_stop() {
         let allowed_ms = state.spec(id.job).map_or(0, |spec| stop_ms(&spec, state.job_options(id.job)));
         if now >= lease.stop_seen.get_or_insert(now).plus(allowed_ms) {
             return false;
         }
     }
-    !(lease.closing || live.overdue || now >= lease.lost_at(live)) || hodei_state::armed!("bug::lost-revived")
+    !(lease.closing || live.overdue || now >= lease.lost_at(live, stamps)) || hodei_state::armed!("bug::lost-revived")
 }

@@ -80,7 +80,7 @@ pub(super) fn plan(cx: Context<'_>, placed: &BTreeSet<JobId>, reserved: &Reserva
             walk.continue_class(item);
             continue;
         }
-        if memory.awaits_source(state, job.id) || (demand.machines > 1 && !has_workers(cx, &demand)) {
+        if memory.is_postponed(state, job.id) || (demand.machines > 1 && !has_workers(cx, &demand)) {
             continue;
         }
 

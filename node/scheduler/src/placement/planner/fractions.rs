@@ -77,7 +77,7 @@ impl<'a> Planner<'a> {
         let key = key_of(state, job, class, self.fleet.outlasted_ms(class.timeout_ms()));
 
         let may_start = !demand.unfit.awaits_check
-            && !memory.awaits_source(state, job.id)
+            && !memory.is_postponed(state, job.id)
             && self.decisions.startable(state, job) > 0
             && self.waitlist.limits_allow_joining(job, precedence, &self.decisions);
         may_start.then_some(Request { job, item, demand, key, precedence })

@@ -77,7 +77,7 @@ impl IdleGpus {
     /// Reserves those of `workers` on which the job lacks no GPU, unless it also waits for something else.
     fn reserve_for(&mut self, cx: Context<'_>, (order, class): QueueItem, workers: &[&Worker], others: &Reservations) {
         let Context { state, memory, .. } = cx;
-        let Some(job) = state.queued_job(order).filter(|job| !memory.awaits_source(state, job.id)) else { return };
+        let Some(job) = state.queued_job(order).filter(|job| !memory.is_postponed(state, job.id)) else { return };
         let Some(demand) = cx.demand(job).filter(|demand| !demand.unfit.awaits_check) else { return };
         let run_time = memory.estimates.of(state, job, &demand.spec);
         let precedence = Precedence { run_time, ..Precedence::of(state, job, order) };

@@ -123,7 +123,7 @@ pub(crate) fn reservations_until(cx: Context<'_>, last: Option<QueueItem>) -> Re
 pub(crate) fn overdue_jobs(cx: Context<'_>, shares: Option<&Shares<'_>>) -> Vec<Overdue> {
     let Context { state, memory, .. } = cx;
     let can_run = |job: &Job| {
-        !memory.awaits_source(state, job.id) && memory.demand(state, job).is_some_and(|demand| has_workers(cx, &demand))
+        !memory.is_postponed(state, job.id) && memory.demand(state, job).is_some_and(|demand| has_workers(cx, &demand))
     };
     shares.map_or_default(|shares| overdue::jobs(shares, memory.overdue, can_run))
 }

@@ -405,12 +405,12 @@ impl Reservations {
     }
 
     /// The reservations that a plan inherits: those that even jobs ahead must respect, and those of the classes that
-    /// the plan will skip. A job whose secret source is down loses its reservation.
+    /// the plan will skip. A postponed job loses its reservation.
     pub(crate) fn for_plan(cx @ Context { state, memory, now }: Context<'_>) -> Self {
         let is_kept = |reservation: &&Reservation| {
             let is_carried_over = reservation.outranks_shares || !reservation.bound_arrays.is_empty();
             (is_carried_over || memory.blocked.is_passed_over(reservation.class))
-                && !memory.awaits_source(state, reservation.job)
+                && !memory.is_postponed(state, reservation.job)
         };
         let inherited = Self::renew(state, Some(memory), now, memory.reservations.iter().filter(is_kept));
         Self { idle_gpus: IdleGpus::reserve(cx), ..inherited }
@@ -449,11 +449,11 @@ impl Reservations {
         }
 
         // Reserve nothing if a worker could not start the gang, which may recur forever, or if the gang is also blocked
-        // by a hold, a limit or a secret source.
+        // by a hold or a limit, or is postponed.
         let has_run =
             state.round(gang).all(|attempt| !attempt.is_live() && RoundCause::of(attempt) != RoundCause::Declined);
         let is_blocked =
-            || state.hold(job).is_some() || state.blocking_limit_of(job).is_some() || memory.awaits_source(state, gang);
+            || state.hold(job).is_some() || state.blocking_limit_of(job).is_some() || memory.is_postponed(state, gang);
         if !has_run || is_blocked() {
             return None;
         }

@@ -174,7 +174,7 @@ impl<'a> Planner<'a> {
             return Err(WalkStep::SkipClass);
         }
         let job = state.queued_job(order).ok_or(WalkStep::SkipClass)?;
-        if memory.awaits_source(state, job.id) {
+        if memory.is_postponed(state, job.id) {
             return Err(self.skipped.class(class));
         }
 

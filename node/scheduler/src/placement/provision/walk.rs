@@ -150,10 +150,10 @@ impl<'a> Provisioner<'a> {
         self.wake(self.now);
     }
 
-    /// Starts the search for a class. Returns `None` if a limit or a secret source blocks its jobs.
+    /// Starts the search for a class. Returns `None` if its jobs are postponed, or a limit blocks them.
     fn begin_class(&mut self, cx: Context<'_>, job: &Job, (position, class): QueueItem) -> Option<ClassSearch<'a>> {
         if self.reserved.blocking_limit(self.state, job, position).is_some()
-            || cx.memory.awaits_source(self.state, job.id)
+            || cx.memory.is_postponed(self.state, job.id)
         {
             return None;
         }

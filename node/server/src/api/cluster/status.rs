@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use async_recursion::async_recursion as boxed;
+use hodei_common::blocking::Budget;
 use hodei_proto::v1::{
     self, MembersRequest, MembersResponse, NodeStatus, RemoveRequest, RemoveResponse, Retention, SetRetentionRequest,
     StatusRequest, StatusResponse, TransferLeaderRequest, TransferLeaderResponse,
@@ -17,7 +18,7 @@ use crate::{
     api::{
         Call,
         request::privacy::Findings,
-        storage::{log_census, retention},
+        storage::{holdings, log_census, retention},
     },
     audit, describe,
     doctor::{Severity, even_count_warning, orphaned_providers},
@@ -74,6 +75,17 @@ impl Cluster {
     /// Changes how long ended jobs are kept.
     pub async fn set_retention(&self, call: Call, request: SetRetentionRequest) -> Result<Retention, Status> {
         retention::configure(&self.handle, call, request).await
+    }
+
+    #[boxed]
+    pub async fn list_holdings(
+        &self,
+        call: Call,
+        _: v1::ListHoldingsRequest,
+    ) -> Result<v1::ListHoldingsResponse, Status> {
+        let state = call.view(&self.handle, false).await?.state;
+        let over_share = self.peers.warnings.over_share(self.myself.node);
+        Budget::Report.run(move || holdings::list(&state, call, &over_share)).await.map_err(error::unavailable)
     }
 
     /// Lists the members.

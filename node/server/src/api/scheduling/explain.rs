@@ -399,7 +399,7 @@ fn parse_spec(request: &GetSchedulingDecisionRequest) -> Result<JobSpec, Status>
 
     // Add the constraints that the core would add on submission.
     if has_files {
-        let version = checkpoint.map_or(agent::FILES, |options| options.agent_version());
+        let version = checkpoint.map_or(agent::FILES, |options| options.agent_version(hodei_state::FEATURE_LEVEL));
         agent::require(&mut spec.extras.get_or_insert_default().constraints, version);
     }
     if machines > 0 {

@@ -81,15 +81,18 @@ impl Files {
             let uploader = Uploader { caller: Some(call.caller), part: Some(part), ..Uploader::default() };
             return Ok(self.bundles.upload(info, uploader, first.data, requests));
         }
+        let mut job_owner = None;
         if matches!(call.caller, Caller::Agent(_)) {
-            self.live_attempt(call, first.attempt.as_ref(), returns_files).await?;
+            let (state, job) = self.live_attempt(call, first.attempt.as_ref(), State::returns_files).await?;
+            job_owner = state.job(job).and_then(|job| job.owner.user());
         }
 
         // Knowing the digest of another user's bundle must not grant access to it. So the caller has to send the
         // content even if the cluster already stores it.
         let must_prove =
             call.caller.user().is_some() && !call.private_bundles(&self.handle, vec![info.digest]).await?.is_empty();
-        let uploader = Uploader { user: call.caller.user(), caller: Some(call.caller), must_prove, part: None };
+        let uploader =
+            Uploader { user: call.caller.user(), job_owner, caller: Some(call.caller), must_prove, part: None };
         Ok(self.bundles.upload(info, uploader, first.data, requests))
     }
 
@@ -285,11 +288,6 @@ impl Files {
             allowed => allowed,
         }
     }
-}
-
-/// Whether a job has outputs or checkpoints.
-fn returns_files(state: &State, job: JobId) -> bool {
-    state.checkpoint_options(job).is_some() || state.job_files(job).is_some_and(|files| !files.outputs.is_empty())
 }
 
 /// Checks a requested range. A length of 0 means the rest.

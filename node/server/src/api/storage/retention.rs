@@ -19,6 +19,7 @@ use hodei_state::{
     extensions::Extensions,
     ids::{JobId, PipelineId},
     outcome::{Outcome, Refusal},
+    retention::WhenFull,
 };
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Status};
@@ -310,13 +311,32 @@ fn check_archived(state: &State, call: Call, job: JobId, found: &ArchivedJob) ->
 /// Changes the retention policy, and returns the new settings.
 #[boxed]
 pub async fn configure(handle: &Handle, call: Call, request: SetRetentionRequest) -> Result<Retention, Status> {
-    let SetRetentionRequest { age_ms, count } = request;
-    call.commit(handle, RetentionCommand::Configure { age_ms, count, extensions: Extensions::default() }.into())
-        .await?;
+    let SetRetentionRequest { age_ms, count, when_full } = request;
+    let when_full = when_full.map(|name| {
+        let known = [WhenFull::Refuse, WhenFull::Remove].into_iter().find(|choice| name_of(*choice) == name);
+        known.ok_or_else(|| error::invalid("when_full", "refuse or remove"))
+    });
+    let when_full = when_full.transpose()?;
+
+    // Two commands could leave a request half done.
+    let extensions = Extensions::default();
+    let command = match when_full {
+        None => RetentionCommand::Configure { age_ms, count, extensions },
+        Some(when_full) if age_ms.or(count).is_none() => RetentionCommand::SetWhenFull { when_full, extensions },
+        Some(_) => return Err(error::invalid("when_full", "a request of its own, without an age or a count")),
+    };
+    call.commit(handle, command.into()).await?;
     Ok(settings(&call.view(handle, false).await?.state))
 }
 
 pub fn settings(state: &State) -> Retention {
     let policy = state.retention_policy();
-    Retention { age_ms: policy.age_ms, count: policy.count }
+    Retention { age_ms: policy.age_ms, count: policy.count, when_full: name_of(policy.when_full()).to_owned() }
+}
+
+fn name_of(when_full: WhenFull) -> &'static str {
+    match when_full {
+        WhenFull::Refuse => "refuse",
+        WhenFull::Remove => "remove",
+    }
 }

@@ -7,19 +7,20 @@
 //! | `SubmitJob` of `PipelineService` | [`Pipelines::submit_job`] |
 //! | `POST /jobs` | [`Jobs::submit_request`], [`Jobs::submit_request_with_files`] |
 
-use std::future::ready;
+use std::{future::ready, sync::Arc};
 
 use async_recursion::async_recursion as boxed;
 use futures::FutureExt as _;
 use hodei_api_types::convert;
 use hodei_proto::v1::{
-    AddEntriesRequest, AddEntriesResponse, JobSubmission, QueueJobRequest, QueueJobResponse, SubmitJobRequest,
+    AddEntriesRequest, AddEntriesResponse, CheckJobRequest, CheckJobResponse, JobSubmission, QueueJobRequest,
+    QueueJobResponse, SubmitJobRequest,
 };
 use hodei_raft::{Handle, View};
 use hodei_state::{command::Submission, ids::PipelineId};
 use tonic::Status;
 
-use super::{Submissions, add_entries, submit};
+use super::{Submissions, add_entries, dry_run, submit};
 use crate::{
     api::{
         AccessCheck, Call,
@@ -105,6 +106,25 @@ impl Pipelines {
     #[boxed]
     pub async fn submit_job(&self, call: Call, request: SubmitJobRequest) -> Result<QueueJobResponse, Status> {
         submit_request(&self.files, &self.warnings, call, request).await
+    }
+
+    /// Applies a submission to a copy of the state.
+    #[boxed]
+    pub async fn check_job(&self, call: Call, request: CheckJobRequest) -> Result<CheckJobResponse, Status> {
+        let request = request.submission.unwrap_or_default();
+        let state = call.view(&self.handle, false).await?.state;
+
+        // A repeated submission is answered with its first job, whatever has changed since.
+        let key = request.job.as_ref().map_or("", |job| &job.idempotency_key);
+        if state.job_with_key(call.caller, key).is_none() {
+            let pipeline = Some(&request.pipeline).filter(|selector| !selector.is_empty());
+            let pipeline = pipeline.map(|selector| find::pipeline(&state, selector, call.caller)).transpose()?;
+            let pipeline = pipeline.map(|pipeline| pipeline.id);
+
+            let submission = parse_submission(&self.warnings, request, pipeline)?;
+            dry_run(&self.handle, call, None, Arc::new(vec![submission])).await?;
+        }
+        Ok(CheckJobResponse {})
     }
 }
 

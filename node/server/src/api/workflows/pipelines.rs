@@ -49,7 +49,7 @@ const MAX_NAMED_ROLLBACKS: usize = 100;
 
 #[derive(Clone)]
 pub struct Pipelines {
-    handle: Handle,
+    pub(in crate::api) handle: Handle,
     pub(in crate::api) files: Files,
     pub(in crate::api) warnings: Arc<Warnings>,
     large_runs: Arc<Semaphore>,

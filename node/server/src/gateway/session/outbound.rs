@@ -7,7 +7,7 @@ use hodei_logs::hub::OpenMode;
 use hodei_proto::v1::{self, node_message::Kind};
 use hodei_state::{
     EXCUSED_BY_HEALTH_CHECK, State,
-    checkpoint::PROBATION_LEVEL,
+    checkpoint::{CHANGES_LEVEL, PROBATION_LEVEL},
     files::{ATTEMPT_OUTPUTS_LEVEL, STORED_BUNDLE_LEVEL},
     ids::{AttemptRef, JobId},
     job::Reason,
@@ -182,6 +182,7 @@ impl Session {
             was_excused: id.attempt > 1 && was_excused(state, id.job),
             is_fallback: state.has_fallen_back(id.job),
             keeps_unconfirmed: state.feature_level() >= PROBATION_LEVEL,
+            saves_changes: state.feature_level() >= CHANGES_LEVEL,
             gpu_group: state.gpu_group(id.job).unwrap_or_default(),
             keeps_all_outputs: state.feature_level() >= ATTEMPT_OUTPUTS_LEVEL,
             takes_small_outputs: state.feature_level() >= STORED_BUNDLE_LEVEL,

@@ -5,7 +5,7 @@
 //! warnings about its agents. So any node can show the warnings of the whole cluster.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     sync::{Arc, OnceLock},
     time::{Duration, Instant},
 };
@@ -23,7 +23,7 @@ use hodei_proto::v1::{self, Finding};
 use hodei_raft::Unhealthy;
 use hodei_state::{
     State,
-    ids::{JobId, Millis, NodeId, WorkerId},
+    ids::{JobId, Millis, NodeId, UserId, WorkerId},
 };
 use parking_lot::Mutex;
 
@@ -172,7 +172,7 @@ impl Warnings {
         findings.extend(self.shortages.lock().clone());
         findings.extend(self.alert_failure.lock().clone());
 
-        let Pressure { excess, swept_at, refuses_files } = *self.pressure.lock();
+        let Pressure { excess, swept_at, refuses_files, over_share } = self.pressure.lock().clone();
         let backup_settings = self.backup_settings.get().copied();
         let unhealthy = *self.own_health.lock();
         let (disk_is_short, held_logs) = self.held_logs.lock().clone();
@@ -200,6 +200,7 @@ impl Warnings {
             excess_bytes: excess,
             swept_at_ms: swept_at.0,
             refuses_files,
+            over_share: over_share.iter().map(ToString::to_string).collect(),
             backup_settings,
             archive_settings: self.archive_settings.get().copied(),
             secret_sources: self.secret_sources.lock().clone(),
@@ -256,15 +257,28 @@ impl Warnings {
             excess: report.excess_bytes,
             swept_at: Millis(report.swept_at_ms),
             refuses_files: report.refuses_files,
+            over_share: Vec::new(),
         };
 
         let others = self.peer_reports.lock();
         let fresh = others.iter().filter(|(_, (_, heard))| heard.elapsed() < PRESSURE_TTL);
-        let own = Some(*self.pressure.lock()).filter(|own| own.excess > 0);
+        let own = Some(self.pressure.lock().clone()).filter(|own| own.excess > 0);
         fresh
             .map(|(node, (report, _))| (*node, report.full_logs.then(|| pressure(report))))
             .chain([(me, own)])
             .collect()
+    }
+
+    /// The users whose files too few nodes accept: fewer than two, or not the only one.
+    pub fn over_share(&self, me: NodeId) -> BTreeSet<UserId> {
+        let reports = self.peer_reports.lock();
+        let fresh = reports.iter().filter(|(node, (_, heard))| **node != me && heard.elapsed() < PRESSURE_TTL);
+        let parse = |users: &[String]| users.iter().filter_map(|user| user.parse().ok()).collect();
+        let mut nodes: Vec<Vec<UserId>> = fresh.map(|(_, (report, _))| parse(&report.over_share)).collect();
+        nodes.push(self.pressure.lock().over_share.clone());
+
+        let lacks_nodes = |user: &UserId| nodes.iter().filter(|refused| !refused.contains(user)).count() < 2;
+        nodes.iter().flatten().copied().filter(lacks_nodes).collect()
     }
 
     /// The number of logs whose second copy belongs on this node but is missing.

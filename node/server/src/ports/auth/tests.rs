@@ -144,6 +144,7 @@ const EXPECTED: &str = "\
 /hodei.v1.ClusterService/TransferWork: admin
 /hodei.v1.ClusterService/SetRights: admin
 /hodei.v1.ClusterService/SetRetention: admin
+/hodei.v1.ClusterService/ListHoldings: user admin
 /hodei.v1.ClusterService/PutTeam: admin
 /hodei.v1.ClusterService/SetTeamMember: admin
 /hodei.v1.ClusterService/ListTeams: user admin
@@ -210,6 +211,7 @@ const EXPECTED: &str = "\
 /hodei.v1.JobExecutionService/ExecutionEventStream: user admin
 /hodei.v1.PipelineService/CreatePipeline: user admin
 /hodei.v1.PipelineService/ListPipelines: user admin
+/hodei.v1.PipelineService/CheckJob: user admin
 /hodei.v1.PipelineService/RunPipeline: user admin
 /hodei.v1.PipelineService/RetryPipeline: user admin
 /hodei.v1.PipelineService/GetPipeline: user admin

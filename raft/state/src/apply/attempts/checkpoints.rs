@@ -221,7 +221,7 @@ impl State {
             spec.resources.storage_mb = spec.resources.storage_mb.max(needed_mb);
 
             let constraints = &mut spec.extras.get_or_insert_default().constraints;
-            agent::require(constraints, options.agent_version());
+            agent::require(constraints, options.agent_version(self.feature_level()));
             if self.checkpoint_bundles(job).any(Bundle::has_parts) {
                 agent::require(constraints, agent::PARTS);
             }

@@ -33,6 +33,8 @@ use crate::{
 const FREE_DECLINES_LEVEL: u32 = 3;
 /// From this feature level on, cancelling a job that is kept for inspection after a failure ends it as failed.
 const KEEP_FAILURE_LEVEL: u32 = 4;
+/// From this feature level on, a drain does not repeat a job that has no retries for lost workers.
+const NO_REPEAT_LEVEL: u32 = 9;
 /// How many provisioned machines may end soon after starting a job before the job fails. `max_attempts` overrides this.
 const MAX_ENDED_MACHINES: usize = 10;
 /// A job fails once this many of its attempts have been cut off on cloud functions, each after running for at least
@@ -406,6 +408,9 @@ impl State {
         let now = self.stamp();
         let next = match eviction {
             Eviction::WorkerShortage | Eviction::NoCapacity | Eviction::RoundEnded => RetryDecision::Requeue,
+            Eviction::Drained if retry.infrastructure == 0 && self.feature_level() >= NO_REPEAT_LEVEL => {
+                RetryDecision::BudgetExhausted { budget: RetryBudget::Infrastructure }
+            }
             Eviction::Drained if can_retry => RetryDecision::Requeue,
             Eviction::Drained => RetryDecision::MaxAttempts,
             Eviction::Preempted { .. } if can_retry && self.is_borrowing(job.id) => RetryDecision::Requeue,

@@ -1,11 +1,12 @@
-//! Removal on request, and the settings of retention.
+//! Removal on request, the removal of uploads, and the settings of retention.
 
 use crate::{
-    apply::{Context, Result},
+    apply::{Context, MAX_REMOVALS, Result},
     command::RetentionCommand,
     format::invalid::check,
     model::{
-        ids::{JobId, PipelineId},
+        files::{Bundle, Digest},
+        ids::{JobId, Millis, PipelineId},
         outcome::{Outcome, Refusal},
         retention::Policy,
     },
@@ -24,6 +25,11 @@ impl State {
             RetentionCommand::NoteShortage { of, extensions: _ } => {
                 Policy { last_early_removal: Some((self.stamp(), of)), ..old }
             }
+            RetentionCommand::SetWhenFull { when_full, extensions: _ } => old.with(Policy::WHEN_FULL, &when_full),
+            RetentionCommand::ReleaseUploads { ref bundles, until, extensions: _ } => {
+                return self.release_uploads(bundles, until);
+            }
+            RetentionCommand::RemoveUploads { ref jobs, extensions: _ } => return self.remove_uploads(jobs),
             RetentionCommand::RemoveJob { job, extensions: _ } => {
                 self.check_removable(job)?;
                 return self.remove_on_request(|state| state.remove_jobs(context, &[job]));
@@ -36,6 +42,32 @@ impl State {
 
         self.put_retention_policy(new);
         Ok(Outcome::Done)
+    }
+
+    fn release_uploads(&mut self, digests: &[Digest], until: Millis) -> Result {
+        check(digests.len() <= MAX_REMOVALS, "bundles", "at most 1,000 at once")?;
+
+        let mut outcome = Outcome::Unchanged;
+        for digest in digests {
+            if let Some(bundle) = self.bundle(digest).filter(|it| it.unclaimed > 0 && it.uploaded_at <= until) {
+                self.put_bundle(Bundle { unclaimed: 0, ..bundle.clone() });
+                outcome = Outcome::Done;
+            }
+        }
+        Ok(outcome)
+    }
+
+    fn remove_uploads(&mut self, jobs: &[JobId]) -> Result {
+        check(jobs.len() <= MAX_REMOVALS, "jobs", "at most 1,000 at once")?;
+
+        let mut outcome = Outcome::Unchanged;
+        for &job in jobs {
+            if self.job(job).is_some_and(|job| job.state.is_terminal()) && !self.uploads(job).is_empty() {
+                self.delete_uploads(job);
+                outcome = Outcome::Done;
+            }
+        }
+        Ok(outcome)
     }
 
     /// Checks that a job can be removed now.

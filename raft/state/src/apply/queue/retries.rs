@@ -111,6 +111,7 @@ impl State {
         retry.resume_from = Some((original, resume));
 
         retry.dependencies = self.retried_dependencies(original, retry.dependencies)?;
+        check(!self.has_lost_uploads(original), "job", "a job whose sent files the cluster still has")?;
         retry.files = self.retried_files(original);
         if let Some(files) = &retry.files {
             self.check_files(files, retry.pipeline, retry.dependencies.as_ref())?;

@@ -35,6 +35,8 @@ pub const CHECKPOINT_LEVEL: u32 = 7;
 pub const PROBATION_LEVEL: u32 = 8;
 /// The feature level from which the cluster never goes back to an earlier checkpoint by itself.
 pub const NO_FALLBACK_LEVEL: u32 = 9;
+/// From this feature level on, a checkpoint of the whole directory holds only what the job has written or deleted.
+pub const CHANGES_LEVEL: u32 = 9;
 /// The directory of a checkpoint that has the job's whole directory.
 pub const WHOLE_DIRECTORY: &str = ".";
 /// How long an agent may take to stop a job with checkpoints, besides two grace periods.
@@ -90,7 +92,10 @@ impl CheckpointOptions {
     }
 
     /// The first agent version that can save these directories.
-    pub fn agent_version(&self) -> u32 {
+    pub fn agent_version(&self, feature_level: u32) -> u32 {
+        if feature_level >= CHANGES_LEVEL && self.directories() == [WHOLE_DIRECTORY] {
+            return agent::CHECKPOINT_CHANGES;
+        }
         if self.bundle_root().is_some() { agent::CHECKPOINTS } else { agent::CHECKPOINT_DIRECTORIES }
     }
 

@@ -116,8 +116,13 @@ impl Bundle {
         self.extensions.has(Self::HAS_PARTS)
     }
 
+    /// The owner of a part, or the last user who has uploaded a bundle. A bundle that only agents have sent has none.
+    pub fn sender(&self) -> Option<UserId> {
+        self.part_owner().or_else(|| self.uploaders()?.first().copied())
+    }
+
     /// When the bundle may be removed if nothing refers to it.
-    pub(crate) fn expires_at(&self) -> Millis {
+    pub fn expires_at(&self) -> Millis {
         self.uploaded_at.plus(if self.unclaimed > 0 { UPLOAD_TTL_MS } else { 0 })
     }
 }
@@ -167,6 +172,18 @@ impl Output {
     }
 }
 
+/// What a bundle is to a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum BundleKind {
+    Upload,
+    Output,
+    /// The outputs of an attempt that has not ended the job.
+    EarlierOutput,
+    Checkpoint,
+    /// A usage history, or the output of services.
+    Record,
+}
+
 /// One bundle of outputs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OutputRef {
@@ -195,8 +212,13 @@ pub struct ArchiveMark {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FilesPart {
     pub(crate) files: JobFiles,
-    pub(crate) extensions: Extensions,
+    pub(crate) extensions: RowExtensions<Self>,
 }
+
+row_fields!(FilesPart {
+    /// The job had uploads, which were removed for their space after its end.
+    1, level 9, pub(crate) LOST_UPLOADS: ();
+});
 
 /// The row of a job or an array that declares outputs. It may outlive the job.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

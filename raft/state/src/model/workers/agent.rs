@@ -65,6 +65,8 @@ pub const GPU_REPORTS: u32 = 7;
 pub const PARTS: u32 = 7;
 /// The first agent version that declines a user's job if it could read the keys of a node or an administrator.
 pub const KEY_CHECKS: u32 = 8;
+/// The first agent version that restores a checkpoint of the whole directory on top of the job's inputs.
+pub const CHECKPOINT_CHANGES: u32 = 8;
 /// The agent version of this release.
 pub const NEWEST: u32 = 8;
 

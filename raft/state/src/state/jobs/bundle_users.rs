@@ -1,85 +1,46 @@
 //! Finds the jobs and schedules that use bundles. These functions read whole tables.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::files::check_references;
 use crate::model::{
-    files::{Digest, OutputBundle},
-    ids::{JobId, NodeId},
+    files::{BundleKind, Digest, OutputBundle},
+    ids::JobId,
 };
 use crate::state::{CorruptRow, State, index::BundleUse, rows::RowKey};
 
 impl State {
-    /// The bundles that each job or array has besides its uploads and final outputs: checkpoints, usage histories, the
-    /// output of services, and the outputs of earlier attempts. Reads all of them.
-    pub fn intermediate_bundles(&self) -> BTreeSet<(JobId, Digest)> {
-        let checkpoints = self.checkpoints.iter().map(|((owner, _), row)| (*owner, row.digests()));
-        let outputs = self.attempt_outputs.iter().map(|(job, row)| (self.array_or_job(*job), row.digests()));
+    /// Every reference of a job or an array to a bundle. Outputs may outlive their job. Reads all jobs with files.
+    pub fn bundle_references(&self) -> impl Iterator<Item = (JobId, Digest, BundleKind)> {
+        let uploads =
+            self.job_files.iter().map(|((job, _), row)| (*job, row.files.bundles.clone(), BundleKind::Upload));
+        let outputs = self.output_bundles.iter().map(|((job, _), row)| (*job, vec![row.digest], BundleKind::Output));
+        let checkpoints = self.checkpoints.iter().map(|((job, _), row)| (*job, row.digests(), BundleKind::Checkpoint));
+        let attempts = self.attempt_outputs.iter().map(|(job, row)| {
+            let last = self.outputs(*job, None).next().map(|output| output.bundle.digest);
+            let earlier = row.digests().into_iter().filter(|digest| Some(*digest) != last).collect();
+            (*job, earlier, BundleKind::EarlierOutput)
+        });
         let histories =
-            self.attempt_histories.iter().map(|((job, _), row)| (self.array_or_job(*job), vec![row.digest]));
-        let services = self.service_outputs.iter().map(|((job, _), row)| (self.array_or_job(*job), vec![row.digest]));
+            self.attempt_histories.iter().map(|((job, _), row)| (*job, vec![row.digest], BundleKind::Record));
+        let services = self.service_outputs.iter().map(|((job, _), row)| (*job, vec![row.digest], BundleKind::Record));
 
-        let mut bundles = BTreeSet::new();
-        for (owner, digests) in checkpoints.chain(outputs).chain(histories).chain(services) {
-            let final_uses = [false, true].map(|has_succeeded| BundleUse::Output { owner, has_succeeded });
-            let is_final =
-                |digest| final_uses.iter().any(|used| self.indexes.files.uses.contains_key(&(digest, *used)));
-            bundles.extend(digests.into_iter().filter(|digest| !is_final(*digest)).map(|digest| (owner, digest)));
-        }
-        bundles
+        let rows = uploads.chain(outputs).chain(checkpoints).chain(attempts).chain(histories).chain(services);
+        rows.flat_map(|(job, digests, kind)| {
+            let job = self.array_or_job(job);
+            digests.into_iter().map(move |digest| (job, digest, kind))
+        })
+    }
+
+    /// The uploads that schedules give to their runs.
+    pub fn scheduled_bundles(&self) -> impl Iterator<Item = Digest> {
+        self.scheduled_work.iter().flat_map(|(_, work)| work.bundles())
     }
 
     /// The unfinished jobs that have files, excluding tasks.
     fn unfinished_jobs_with_files(&self) -> impl Iterator<Item = JobId> {
         let jobs = self.job_files.iter().filter(|((_, part), _)| *part == 0).filter_map(|((job, _), _)| self.job(*job));
         jobs.filter(|job| !job.state.is_terminal()).map(|job| job.id)
-    }
-
-    /// The bundles and parts that would remain if all ended jobs were removed now. Ignores outputs that pipelines keep for their
-    /// ended jobs. Reads all bundles and all jobs with files.
-    pub fn pinned_bundles(&self) -> BTreeSet<Digest> {
-        let unexpired = self.bundles().filter(|bundle| bundle.expires_at() > self.stamp());
-        let mut pinned: BTreeSet<_> = unexpired.map(|bundle| bundle.info.digest).collect();
-        pinned.extend(self.scheduled_work.iter().flat_map(|(_, work)| work.bundles()));
-
-        let mut owners = BTreeSet::new();
-        for job in self.unfinished_jobs_with_files() {
-            pinned.extend(self.uploads(job));
-            owners.extend(self.inputs(job).map(|input| input.job).chain([job]));
-        }
-
-        for owner in owners {
-            pinned.extend(self.outputs(owner, None).map(|output| output.bundle.digest));
-        }
-        for (owner, digest) in self.intermediate_bundles() {
-            if self.job(owner).is_some_and(|job| !job.state.is_terminal()) {
-                pinned.insert(digest);
-            }
-        }
-
-        let parts: Vec<_> = pinned.iter().flat_map(|bundle| self.parts(bundle)).map(|part| part.digest).collect();
-        pinned.extend(parts);
-        pinned
-    }
-
-    /// For each job or array, the size of its bundles that a node holds. Reads all jobs with files.
-    pub fn bundle_bytes_on(&self, node: NodeId) -> BTreeMap<JobId, u64> {
-        let outputs = self.output_bundles.iter().map(|((job, _), row)| (*job, &row.digest));
-        let uploads =
-            self.job_files.iter().flat_map(|((job, _), part)| part.files.bundles.iter().map(|digest| (*job, digest)));
-        let intermediate = self.intermediate_bundles();
-
-        let mut bytes = BTreeMap::new();
-        let mut counted_parts = BTreeSet::new();
-        for (job, digest) in outputs.chain(uploads).chain(intermediate.iter().map(|(job, digest)| (*job, digest))) {
-            for piece in self.bundle(digest).into_iter().flat_map(|bundle| self.pieces(bundle)) {
-                let is_new = !piece.is_part() || counted_parts.insert((job, piece.info.digest));
-                if is_new && self.holders(piece).contains(&node) {
-                    *bytes.entry(job).or_default() += piece.info.size;
-                }
-            }
-        }
-        bytes
     }
 
     /// Counts the unfinished jobs and the schedules that need bundles, in this order. They are affected by a restore,

@@ -3,7 +3,7 @@
 use std::iter;
 
 use crate::model::{
-    files::{self, Digest, Input, JobFiles, Uploading},
+    files::{self, Digest, FilesPart, Input, JobFiles, Uploading},
     ids::JobId,
     job::Attempt,
     parts::MAX_WHOLE_UNPACKED,
@@ -43,6 +43,12 @@ impl State {
         first.is_some_and(|part| part.files.outputs.iter().any(|output| !output.optional))
     }
 
+    /// Whether a job has outputs or checkpoints.
+    pub fn returns_files(&self, job: JobId) -> bool {
+        let first = self.job_files.get(&(self.array_or_job(job), 0));
+        self.checkpoint_options(job).is_some() || first.is_some_and(|part| !part.files.outputs.is_empty())
+    }
+
     /// The job's array if the job is a task, and otherwise the job itself.
     pub fn array_or_job(&self, job: JobId) -> JobId {
         self.job_options(job).and_then(JobOptions::task).map_or(job, |(array, _)| array)
@@ -54,6 +60,19 @@ impl State {
 
     pub fn uploads(&self, job: JobId) -> &[Digest] {
         self.job_files.get(&(job, 0)).map_or(&[], |part| &part.files.bundles)
+    }
+
+    /// Whether the files that were sent with a job were removed for their space.
+    pub fn has_lost_uploads(&self, job: JobId) -> bool {
+        self.job_files
+            .get(&(self.array_or_job(job), 0))
+            .is_some_and(|part| part.extensions.has(FilesPart::LOST_UPLOADS))
+    }
+
+    pub(crate) fn delete_uploads(&mut self, job: JobId) {
+        let Some(mut part) = self.job_files.get(&(job, 0)).cloned() else { return };
+        self.remove_uses(&std::mem::take(&mut part.files.bundles), BundleUse::Upload);
+        self.job_files.put((job, 0), part.with(FilesPart::LOST_UPLOADS, &()), &mut self.dirty);
     }
 
     pub(crate) fn inputs(&self, job: JobId) -> impl Iterator<Item = &Input> {

@@ -124,10 +124,13 @@ impl Args {
         }
 
         let client = global.client()?;
-        let digests = uploads.upload(&client, self.fetch.directory(), global.output).await?;
-        attach_uploads(&mut request, &digests);
+        let mut submission = SubmitJobRequest { job: Some(request), ..SubmitJobRequest::default() };
+        let check = super::submit::check(&client, &submission);
+        let digests = uploads.upload_after(check, &client, self.fetch.directory(), global.output).await?;
+        let request = submission.job.get_or_insert_default();
+        attach_uploads(request, &digests);
+
         let unsent_tip = request.spec.as_ref().and_then(|spec| unsent_program_tip(spec, Path::new(".")));
-        let submission = SubmitJobRequest { job: Some(request), ..SubmitJobRequest::default() };
         let notes = if global.output == Format::Quiet { Notes::WithoutId } else { Notes::All };
         let Some(job) = OwnJob::submit(&client, submission, None).await? else { return Ok(ending::CANCELLED) };
         let id = job.id.clone();

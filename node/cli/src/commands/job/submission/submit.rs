@@ -9,8 +9,11 @@ use hodei_api_types::{
     convert::{files::upstream_jobs, submissions::features},
     json::SubmittedJob,
 };
-use hodei_proto::v1::{GetSchedulingDecisionRequest, JobSubmission, QueueJobResponse, SubmitJobRequest};
+use hodei_proto::v1::{
+    CheckJobRequest, GetSchedulingDecisionRequest, JobSubmission, QueueJobResponse, StatusRequest, SubmitJobRequest,
+};
 use hodei_state::ids::JobId;
+use hodei_state::retention::SPACE_LEVEL;
 use serde::Serialize;
 
 use super::{
@@ -126,7 +129,7 @@ impl Args {
         }
 
         let uploads = self.options.uploads.clone();
-        let mut request = self.options.submission(file, self.command)?;
+        let request = self.options.submission(file, self.command)?;
 
         let client = global.client()?;
         if self.dry_run {
@@ -136,11 +139,11 @@ impl Args {
             return Ok(0);
         }
 
-        let digests = uploads.upload(&client, None, global.output).await?;
-        attach_uploads(&mut request, &digests);
         let hold = self.hold.unwrap_or(self.pipeline.is_some());
         let pipeline = self.pipeline.unwrap_or_default();
-        let message = SubmitJobRequest { job: Some(request), pipeline, hold, ..SubmitJobRequest::default() };
+        let mut message = SubmitJobRequest { job: Some(request), pipeline, hold, ..SubmitJobRequest::default() };
+        let digests = uploads.upload_after(check(&client, &message), &client, None, global.output).await?;
+        attach_uploads(message.job.get_or_insert_default(), &digests);
         let answer = submit(&client, message).await?;
 
         output::print(global.output, &SubmittedJob::from(&answer))?;
@@ -159,19 +162,33 @@ pub async fn submit(client: &Client, message: SubmitJobRequest) -> Result<QueueJ
     Ok(answer)
 }
 
+/// Fails as [`submit`] would, and submits nothing. Below feature level 9, everything passes.
+pub async fn check(client: &Client, message: &SubmitJobRequest) -> Result<(), Failure> {
+    let mut message = message.clone();
+    prepare(client, &mut message).await?;
+
+    if client.read(&StatusRequest {}).await?.feature_level >= SPACE_LEVEL {
+        client.read(&CheckJobRequest { submission: Some(message) }).await?;
+    }
+    Ok(())
+}
+
+/// Replaces the names of upstream jobs with their ids. Returns the entries that do not fit into the message.
+async fn prepare(client: &Client, message: &mut SubmitJobRequest) -> Result<Vec<String>, Failure> {
+    let Some(spec) = message.job.as_mut().and_then(|job| job.spec.as_mut()) else { return Ok(Vec::new()) };
+    let entries = split_entries(spec);
+
+    let names: Vec<_> = upstream_jobs(spec).filter(|upstream| upstream.parse::<JobId>().is_err()).collect();
+    let found = get_all(client, &names).await?;
+    for (name, job) in names.into_iter().zip(found) {
+        *name = job.id;
+    }
+    Ok(entries)
+}
+
 /// As [`submit`], but leaves the answer's warnings to the caller.
 pub async fn submit_quietly(client: &Client, mut message: SubmitJobRequest) -> Result<QueueJobResponse, Failure> {
-    let mut entries = Vec::new();
-    if let Some(spec) = message.job.as_mut().and_then(|job| job.spec.as_mut()) {
-        entries = split_entries(spec);
-        // Replace the names of upstream jobs with their ids.
-        let names: Vec<_> = upstream_jobs(spec).filter(|upstream| upstream.parse::<JobId>().is_err()).collect();
-        let found = get_all(client, &names).await?;
-        for (name, job) in names.into_iter().zip(found) {
-            *name = job.id;
-        }
-    }
-
+    let entries = prepare(client, &mut message).await?;
     let is_plain = message.pipeline.is_empty() && !message.hold && !message.after_same_name;
     let features = message.job.as_ref().and_then(|job| job.spec.as_ref()).map_or_default(features);
     let answer = match message {

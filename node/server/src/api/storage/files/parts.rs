@@ -18,7 +18,7 @@ use hodei_state::{
 };
 use tonic::Status;
 
-use super::{Files, returns_files};
+use super::Files;
 use crate::{api::Call, audit, error};
 
 impl Files {
@@ -91,7 +91,7 @@ impl Files {
         call: Call,
         attempt: Option<&AttemptRef>,
         info: BundleInfo,
-        PartUpload { bundle_bytes, earlier_bytes }: PartUpload,
+        upload: PartUpload,
     ) -> Result<PartSender, Status> {
         let owner = self.part_owner(call, attempt).await?.ok_or_else(no_parts)?;
         if (info.unpacked, info.files) != (0, 0) {
@@ -100,15 +100,15 @@ impl Files {
 
         let is_agent = matches!(call.caller, Caller::Agent(_));
         let attempt = is_agent.then(|| from_proto::attempt(attempt)).transpose()?.map(|id| (id.job, id.attempt));
-        let bundle_bytes = bundle_bytes.max(earlier_bytes.saturating_add(info.size));
-        Ok(PartSender { owner, attempt, bundle_bytes, earlier_bytes })
+        let bundle_bytes = upload.bundle_bytes.max(upload.earlier_bytes.saturating_add(info.size));
+        Ok(PartSender { owner, attempt, upload: PartUpload { bundle_bytes, ..upload } })
     }
 
     /// `None` if the cluster takes no parts.
     async fn part_owner(&self, call: Call, attempt: Option<&AttemptRef>) -> Result<Option<UserId>, Status> {
         let mut owner = call.caller;
         if matches!(owner, Caller::Agent(_)) {
-            let (state, job) = self.live_attempt(call, attempt, returns_files).await?;
+            let (state, job) = self.live_attempt(call, attempt, State::returns_files).await?;
             owner = state.job(job).map_or(owner, |job| job.owner);
         }
 

@@ -126,6 +126,12 @@ impl Pipelines {
             return Err(error::failed_precondition(format!("pipeline {} has not ended", old.id)));
         }
 
+        if request.bundles.is_empty() {
+            state
+                .pipeline_jobs(old.id, None)
+                .try_for_each(|job| hodei_api_types::files::check_uploads(state, job.id))?;
+        }
+
         request.file.as_deref().map(check_size).transpose()?;
         let this = self.clone();
         let state = state.clone();

@@ -172,7 +172,9 @@ impl Pipelines {
             labels,
             replace,
             notify,
+            dry_run: checks_state,
         } = request;
+        let is_dry_run = is_dry_run || checks_state;
         let is_scheduled = stored.is_some();
 
         // Reject malformed digests.
@@ -221,7 +223,7 @@ impl Pipelines {
             Ok::<_, Status>(run)
         };
 
-        if check_only {
+        if check_only && !checks_state {
             let checking = Budget::Expansion.run(move || check_run(&expand_and_check()?));
             return checking.await.map_err(error::unavailable)?;
         }

@@ -130,6 +130,7 @@ impl Listing {
     fn of_job_inputs(state: State, job: JobId) -> Result<Self, Status> {
         let files = state.job_files(job).unwrap_or_default();
         state.check_inputs(job).map_err(|refusal| error::refusal(&refusal))?;
+        hodei_api_types::files::check_uploads(&state, job)?;
 
         let owner = state.task(job).map_or(job, |(array, _)| array);
         let mut parts =
