@@ -98,7 +98,6 @@ pack hodei-node "job queue and scheduler that needs no other server" " One, thre
 root=$work/hodei-agent
 put 644 deploy/systemd/hodei-agent.service deploy/systemd/hodei-jobs.service usr/lib/systemd/system
 put 644 deploy/debian/agent.env usr/share/hodei-agent
-install -D -m 644 deploy/systemd/needrestart.conf "$root/etc/needrestart/conf.d/hodei.conf"
 pack hodei-agent "runs the jobs of a Hodei cluster on this machine" " The agent connects to any node, runs commands and scripts in control groups
  of their own, and keeps their output until a node has it." ""
 

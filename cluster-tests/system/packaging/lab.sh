@@ -163,11 +163,13 @@ done
 say "==> another is updated"
 on b sh -c 'dpkg --install /var/cache/apt/archives/libc6_*.deb /srv/hodei-agent_*.deb' > "$work/update.log" 2>&1 || die "the update failed"
 wait_for "the new agent" on b sh -c 'test "/proc/$(systemctl show --property MainPID --value hodei-agent)/exe" -ef /usr/bin/hodei-agent'
-agent=$(main_pid b hodei-agent) keeper=$(main_pid b hodei-jobs) node=$(main_pid b hodei-node)
+keeper=$(main_pid b hodei-jobs) node=$(main_pid b hodei-node)
 expect_in "what needrestart finds" hodei-jobs.service "$(on b needrestart -b -r l)"
 on b needrestart -r a
 [[ $(main_pid b hodei-node) != "$node" ]] || die "needrestart has not restarted the node"
-expect "the agent's processes" "$agent $keeper" "$(main_pid b hodei-agent) $(main_pid b hodei-jobs)"
+on b systemctl restart hodei-agent
+! on b systemctl restart hodei-jobs 2> /dev/null || die "the unit of the jobs can be restarted"
+expect "the keeper of the jobs" "$keeper" "$(main_pid b hodei-jobs)"
 wait_for "three machines" is_complete hodei
 
 by bob job wait --timeout 3m "${short[@]}" > "$work/wait.log" || die "a short job has failed"

@@ -70,7 +70,7 @@ for file in hodei*; do grep -qF "  $file" SHA256SUMS || die "$file has no checks
 
 tar -xf hodei-*-linux.tar.gz
 install hodei-*-linux/bin/* "$work/bin"
-for file in README.md deploy/alerts/{mail,webhook} deploy/secret-sources/vault deploy/systemd/{hodei-{node,agent,jobs}.service,needrestart.conf}; do cmp "$repository/$file" hodei-*-linux/"$file"; done
+for file in README.md deploy/alerts/{mail,webhook} deploy/secret-sources/vault deploy/systemd/hodei-{node,agent,jobs}.service; do cmp "$repository/$file" hodei-*-linux/"$file"; done
 expect_providers hodei-*-linux/deploy/providers hodei-*-linux/deploy/providers
 diff --exclude __pycache__ "$repository/deploy/forge" hodei-*-linux/deploy/forge
 expect_notices hodei-*-linux hodei-node hodei-agent

@@ -133,6 +133,16 @@ survives_the_agents_death() {
   within 5 has_isolation
 }
 
+survives_a_restart() {
+  local id
+  id=$(count)
+  goes_on "$id"
+  systemctl restart hodei-agent
+  within 10 ready
+  goes_on "$id"
+  counted "$id"
+}
+
 # Again and again, since each start finds more of the last one.
 survives_many_deaths() {
   local id
@@ -168,7 +178,7 @@ hands_back_what_takes_longer() {
   systemctl daemon-reload
   systemctl restart hodei-agent
   within 10 ready
-  id=$(submit --retry-infrastructure 0 -- bash -c 'echo $HODEI_ATTEMPT; [[ $HODEI_ATTEMPT == 2 ]] || sleep 86341')
+  id=$(submit -- bash -c 'echo $HODEI_ATTEMPT; [[ $HODEI_ATTEMPT == 2 ]] || sleep 86341')
   within 10 says_line "$id" 1
   systemctl stop hodei-agent
   expect "what is left" "$(processes 86341)" 0
@@ -378,6 +388,7 @@ first() {
   check "a job of root may not load modules or set the clock" may_not_touch_the_kernel
   check "a job survives kill -9 of its agent and loses no line" survives_the_agents_death
   check "and several in a row" survives_many_deaths
+  check "and a restart of the unit" survives_a_restart
   check "a job survives a restart of the node" restarts_the_node
   check "the agent and its jobs' groups come back when the keeper of these is killed" survives_its_keeper
   check "systemctl stop drains" drains_when_stopped
