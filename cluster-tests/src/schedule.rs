@@ -47,8 +47,8 @@ const ONE_WAY_KINDS: &[&str] = &["leader_mute", "leader_deaf", "follower_mute", 
 /// Kinds of fault that leave some running nodes without a majority.
 const MINORITY_KINDS: &[&str] =
     &["isolate_leader", "isolate_follower", "halves", "all_cut", "kill_majority", "pause_majority"];
-/// The faults of [`Plan::jepsen`]. `lost_client_answers` occurs three times, because it exposes a change that is
-/// applied twice only if other clients read and overwrite the value before the retry.
+/// The faults of [`Plan::jepsen`], besides one outage. `lost_client_answers` occurs three times, because it exposes a
+/// change that is applied twice only if other clients read and overwrite the value before the retry.
 const JEPSEN_KINDS: &[&str] = &[
     "isolate_leader",
     "halves",
@@ -56,8 +56,6 @@ const JEPSEN_KINDS: &[&str] = &[
     "bridge",
     "agent_cut",
     "kill_leader",
-    "outage",
-    "outage_of_followers",
     "pause_leader",
     "pause_follower",
     "lost_answers",
@@ -136,13 +134,14 @@ impl Plan {
     /// If a kind of fault does not exist.
     pub fn jepsen(seed: u64) -> Self {
         let named = |name: &&str| nemesis::kinds().find(|kind| kind.name == *name).expect("the kind of fault exists");
-        let mut kinds: Vec<_> = JEPSEN_KINDS.iter().map(named).collect();
+        let outage = if seed.is_multiple_of(2) { "outage" } else { "outage_of_followers" };
+        let mut kinds: Vec<_> = JEPSEN_KINDS.iter().chain([&outage]).map(named).collect();
         kinds.shuffle(&mut SmallRng::seed_from_u64(seed));
         let mut plan = Self { without_disks: true, load: Load::Light, ..Self::of("jepsen", seed, 5, &kinds, 1) };
 
         // Divide the remaining time evenly among the calm periods between the faults.
         let faulty_ms: u64 = plan.steps.iter().map(|step| step.for_ms).sum();
-        let calm_ms = (JEPSEN_DURATION_MS - faulty_ms) / (JEPSEN_KINDS.len() as u64 - 1);
+        let calm_ms = (JEPSEN_DURATION_MS - faulty_ms) / (kinds.len() as u64 - 1);
         let mut at_ms = 0;
         for step in &mut plan.steps {
             step.at_ms = at_ms;

@@ -31,10 +31,14 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
             let restart = marks.iter().find(|(_, t_ns, mark)| {
                 mark.mark == MarkKind::Start && mark.attempt > running.attempt && after.contains(t_ns)
             });
-            if let Some((at, ..)) = restart {
-                let text = format!("attempt {} of job {job} has not survived the outage", running.attempt);
-                judge.invalid(format!("{}: {text}", judge.lines(outage.at, *at)));
-            }
+            let Some((at, ..)) = restart else { continue };
+
+            let has_continued = marks.iter().any(|(_, t_ns, mark)| {
+                mark.attempt == running.attempt && outage.to_ns.is_some_and(|end_ns| *t_ns > end_ns)
+            });
+            let fate = if has_continued { "was lost after" } else { "has not survived" };
+            let text = format!("attempt {} of job {job} {fate} the fault {}", running.attempt, outage.fault.kind);
+            judge.invalid(format!("{}: {text}", judge.lines(outage.at, *at)));
         }
     }
 }

@@ -28,7 +28,8 @@ pub(super) fn of(checker: &str) -> Rule {
         "identity" => ("checks", "A removed identity is never served again."),
         "planned" => ("checks", "A job starts after its dependencies, and no concurrency limit is exceeded."),
         "flows" => ("checks", "Every output of a pipeline is exact, or is reported as removed."),
-        "checkpoints" => ("checks", "An attempt resumes from the newest recorded checkpoint that it can load, whole."),
+        "checkpoints" => ("checks", "An attempt resumes from the newest recorded checkpoint, whole."),
+        "outage" => ("attempts", "An attempt that runs when an outage begins continues after it."),
         "damage" => ("files", "A node with damaged files never serves wrong data."),
         "liveness" => ("deadlines", "After a fault, a majority has a leader within 3 s and jobs proceed within 10 s."),
         "coverage" => {

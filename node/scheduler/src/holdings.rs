@@ -97,12 +97,13 @@ impl<'a> Holdings<'a> {
         }
         claims.extend(state.scheduled_bundles().map(|digest| (digest, unowned)));
 
+        // A bundle without a job or a schedule is kept only while it waits for one.
         let mut unused_uploads = Vec::new();
-        for bundle in state.bundles().filter(|bundle| bundle.unclaimed > 0) {
+        for bundle in state.bundles() {
             let is_overdue = bundle.uploaded_at.plus(UNUSED_UPLOAD_GRACE_MS) <= now;
             let is_unused = can_free_uploads && is_overdue && !bundle.is_part() && bundle.sender().is_some();
-            unused_uploads.extend(is_unused.then_some(bundle.info.digest));
-            claims.push((bundle.info.digest, Holding { is_kept: !is_unused, ..unowned }));
+            unused_uploads.extend((bundle.unclaimed > 0 && is_unused).then_some(bundle.info.digest));
+            claims.push((bundle.info.digest, Holding { is_kept: bundle.unclaimed > 0 && !is_unused, ..unowned }));
         }
 
         let items = count_pieces(state, claims).into_iter().chain(count_logs(state, &removals)).collect();

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use crate::entry::Meta;
-use crate::{Kind, Result, Selection};
+use crate::{Kind, Selection};
 
 /// The paths of the inputs that the job has deleted, each followed by a zero byte.
 pub const DELETED_LIST: &str = ".hodei-deleted";
@@ -21,11 +21,8 @@ pub const DELETED_LIST: &str = ".hodei-deleted";
 pub struct Baseline(BTreeMap<PathBuf, String>);
 
 impl Baseline {
-    pub fn of(dir: &Path) -> Result<Self> {
-        let selection = crate::opened::select(dir, &[])?;
-        Ok(Self(
-            selection.tree.entries().iter().map(|(path, (meta, _))| (path.to_path_buf(), signature(meta))).collect(),
-        ))
+    pub(crate) fn of_selection(selection: &Selection) -> Self {
+        Self(selection.tree.entries().iter().map(|(path, (meta, _))| (path.to_path_buf(), signature(meta))).collect())
     }
 
     pub fn to_bytes(&self) -> Vec<u8> {

@@ -289,7 +289,14 @@ fn select_changes(
     Ok((selection, deleted))
 }
 
-pub(crate) fn select(dir: &Path, subdirs: &[PathBuf]) -> Result<Selection> {
+impl Baseline {
+    /// The present content of `dir`.
+    pub fn of(dir: &Path) -> Result<Self> {
+        select(dir, &[]).map(|selection| Self::of_selection(&selection))
+    }
+}
+
+fn select(dir: &Path, subdirs: &[PathBuf]) -> Result<Selection> {
     let mut selection = Selection::default();
     selection.add_below(dir, &Subdirs(subdirs.iter().map(PathBuf::as_path).collect()))?;
 

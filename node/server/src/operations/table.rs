@@ -113,7 +113,7 @@ pub const OPERATIONS: &[Operation] = &[
     read("/hodei.v1.PipelineService/GetPipeline", USERS, Summary).at(&[short("GET", "/pipelines/{id}"), route("GET", "/pipelines/{id}/jobs")]),
     write("/hodei.v1.PipelineService/CancelPipeline", USERS).at(&[route("POST", "/pipelines/{id}/cancel")]),
     write("/hodei.v1.PipelineService/RemovePipeline", USERS).at(&[route("POST", "/pipelines/{id}/remove")]),
-    read("/hodei.v1.PipelineService/CheckJob", USERS, Content),
+    read("/hodei.v1.PipelineService/CheckJob", USERS, Public),
     write("/hodei.v1.PipelineService/RunPipeline", USERS).at(&[route("POST", "/pipelines/run")]),
     write("/hodei.v1.PipelineService/RetryPipeline", USERS).at(&[route("POST", "/pipelines/{id}/retry")]),
     write("/hodei.v1.PipelineService/SubmitJob", USERS).at(&[short("POST", "/jobs"), short("POST", "/execute")]),
