@@ -214,7 +214,8 @@ async fn several_directories_or_the_whole_job_directory_are_saved_and_restored()
         (
             ".",
             &[],
-            ".hodei-deleted: sent\0, ckpt/, ckpt/a: 1, out/, out/c: 3, out/logs/, out/logs/b: 2",
+            ".hodei-inputs: sent\x005feceb66ffc86f38d952786c6d696c79c2dbc239dd4e91b46729d73a27fb57e9\0deleted\0, \
+             ckpt/, ckpt/a: 1, out/, out/c: 3, out/logs/, out/logs/b: 2",
             "./ckpt/a ./out/c ./out/logs/b\n",
         ),
     ] {

@@ -18,6 +18,15 @@ pub fn is_journal(path: &Path, is_open: impl Fn(&Path) -> bool) -> bool {
     is_of_sqlite || (path.extension().is_some_and(|extension| extension == "wal") && is_open(&path.with_extension("")))
 }
 
+/// Removes the journals of a file that is replaced. A database would apply them to its new content.
+pub fn remove_journals(database: &Path) {
+    for suffix in SQLITE_JOURNAL_SUFFIXES.into_iter().chain([".wal"]) {
+        let mut journal = database.as_os_str().to_owned();
+        journal.push(suffix);
+        let _ = std::fs::remove_file(journal);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

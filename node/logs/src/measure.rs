@@ -145,11 +145,11 @@ fn measure(hub: &Hub, rejected_bytes: u64, limit: Option<u64>) -> io::Result<u64
 
     let (total_bytes, running_bytes) = count_bytes(hub, is_unfinished)?;
     let mut usage = Usage { used: total_bytes, running: running_bytes, limit: disk.limit(limit), largest: None };
-    let capacity = disk.capacity(total_bytes, limit);
+    let capacity = disk.capacity(total_bytes);
 
     // Finding out who holds what reads all ended jobs, so a node with plenty of space counts everything as kept.
     let mut kept = BTreeMap::from([(None, total_bytes - running_bytes)]);
-    if total_bytes >= capacity / 4 || disk.is_nearly_full() {
+    if total_bytes >= capacity.min(usage.limit) / 4 || disk.is_nearly_full() {
         let is_here = |item: &Holding<'_>| item.piece.is_none_or(|piece| state.holders(piece).contains(&hub.node()));
         let holdings: Vec<_> = Holdings::of(&state, state.stamp()).items.into_iter().filter(is_here).collect();
         kept = kept_bytes(hub, &holdings, total_bytes - running_bytes);
@@ -158,7 +158,7 @@ fn measure(hub: &Hub, rejected_bytes: u64, limit: Option<u64>) -> io::Result<u64
         }
     }
     let kept_total: u64 = kept.values().sum();
-    hub.space().with_shares(|shares| shares.record_measurement(capacity, kept));
+    hub.space().with_shares(|shares| shares.record_measurement(usage.limit, capacity, kept));
     let incoming_bytes = hub.space().record_usage(usage);
 
     // Stray parts may never become a bundle, so they displace no job. They count only while the limit holds up an upload

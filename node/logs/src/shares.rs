@@ -1,13 +1,15 @@
 //! Shares a node's space among the users, so that one user's files never stop the others.
 //!
 //! Only [kept](hodei_scheduler::Holdings) bytes count, because the leader frees all others when the space is used up.
-//! As kept bytes fill the capacity, a user above an equal share meets two limits:
+//! A user above an equal share meets two limits:
 //!
-//! ```text
-//! 0                                     80 %                             90 %                          100 %
-//! │ everything is accepted               │ no uploads, and no new jobs    │ the files of running jobs     │
-//! │                                      │ that return files              │ wait on their workers         │
-//! ```
+//! | kept bytes fill | such a user gets |
+//! | --- | --- |
+//! | 80 % of the node's space | no uploads, and no new jobs that return files |
+//! | 90 % of what its disk can hold | no files of running jobs stored either: they wait on their workers |
+//!
+//! Users below their share may together exceed the node's space. So a share is never larger than what the disk has left,
+//! and some of the disk always remains for the next user.
 //!
 //! An upload in parts is admitted once. It then has a reservation, which later uploads must leave free on the disk.
 
@@ -58,6 +60,8 @@ struct Reservation {
 #[derive(Default)]
 pub(crate) struct Shares {
     capacity: u64,
+    /// What the disk could hold without a limit.
+    disk_capacity: u64,
     /// As last measured, and what has been stored since.
     kept: BTreeMap<Option<UserId>, u64>,
     /// What the transfers in progress will still write.
@@ -67,8 +71,9 @@ pub(crate) struct Shares {
 }
 
 impl Shares {
-    pub fn record_measurement(&mut self, capacity: u64, kept: BTreeMap<Option<UserId>, u64>) {
-        self.capacity = capacity;
+    pub fn record_measurement(&mut self, limit: u64, disk_capacity: u64, kept: BTreeMap<Option<UserId>, u64>) {
+        self.capacity = limit.min(disk_capacity);
+        self.disk_capacity = disk_capacity;
         self.kept = kept;
     }
 
@@ -86,7 +91,7 @@ impl Shares {
 
     /// Whether kept bytes have nearly filled the space, so that the shares apply.
     pub fn is_tight(&self) -> bool {
-        self.exceeds(self.kept.values().sum(), UPLOADS_PERCENT)
+        exceeds(self.kept.values().sum(), UPLOADS_PERCENT, self.capacity)
     }
 
     /// The users whose uploads are refused for what is already stored.
@@ -107,20 +112,20 @@ impl Shares {
 
         // An upload that has come from another node does not crowd itself out.
         let own = held.get(&Some(sender.owner?))?.saturating_sub(sender.part.earlier_bytes);
-        let total = held.values().fold(0, |sum: u64, bytes| sum.saturating_add(*bytes));
-        let percent = if sender.is_job { RUNNING_JOBS_PERCENT } else { UPLOADS_PERCENT };
+        let total = sum(&held).saturating_sub(sender.part.earlier_bytes);
+        let is_short = if sender.is_job {
+            exceeds(total, RUNNING_JOBS_PERCENT, self.disk_capacity)
+        } else {
+            exceeds(total, UPLOADS_PERCENT, self.capacity)
+        };
         let share = self.share(&held);
-        (self.exceeds(total.saturating_sub(sender.part.earlier_bytes), percent) && own > share).then_some((own, share))
-    }
-
-    fn exceeds(&self, bytes: u64, percent: u64) -> bool {
-        self.capacity > 0 && u128::from(bytes) * 100 >= u128::from(self.capacity) * u128::from(percent)
+        (is_short && own > share).then_some((own, share))
     }
 
     /// One share stays free for a user who holds nothing yet.
     fn share(&self, held: &BTreeMap<Option<UserId>, u64>) -> u64 {
         let users = held.iter().filter(|(user, bytes)| user.is_some() && **bytes > 0).count();
-        self.capacity / (users as u64 + 1)
+        (self.capacity / (users as u64 + 1)).min(self.disk_capacity.saturating_sub(sum(held)))
     }
 
     fn position_of(&self, sender: &Sender) -> Option<usize> {
@@ -157,4 +162,12 @@ impl Shares {
     pub fn end_reservations(&mut self, is_joined: impl Fn(&Digest) -> bool) {
         self.reservations.retain(|it| it.last_part_at.elapsed() < RESERVATION_TIMEOUT && !is_joined(&it.last_part));
     }
+}
+
+fn sum(held: &BTreeMap<Option<UserId>, u64>) -> u64 {
+    held.values().fold(0, |sum, bytes| sum.saturating_add(*bytes))
+}
+
+fn exceeds(bytes: u64, percent: u64, capacity: u64) -> bool {
+    capacity > 0 && u128::from(bytes) * 100 >= u128::from(capacity) * u128::from(percent)
 }

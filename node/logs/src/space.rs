@@ -117,9 +117,9 @@ impl Disk {
         over_limit.max(over_disk).min(removable)
     }
 
-    /// The most that logs and bundles can take, if they have `used` bytes now.
-    pub(crate) fn capacity(self, used: u64, limit: Option<u64>) -> u64 {
-        self.limit(limit).min((used + self.free).saturating_sub(self.reserve()))
+    /// The most that logs and bundles could take without a limit, if they have `used` bytes now.
+    pub(crate) fn capacity(self, used: u64) -> u64 {
+        (used + self.free).saturating_sub(self.reserve())
     }
 
     pub(crate) fn limit(self, configured: Option<u64>) -> u64 {
@@ -393,10 +393,10 @@ impl Claim {
         budget.used += bytes;
 
         // New bytes count as kept until a measurement shows otherwise.
-        let was_tight = budget.shares.is_tight();
+        let before = (budget.shares.is_tight(), budget.shares.over_share());
         budget.shares.remove_incoming(self.owner, bytes);
         budget.shares.add_kept(self.owner, bytes);
-        budget.has_run_out |= budget.shares.is_tight() && !was_tight;
+        budget.has_run_out |= before != (budget.shares.is_tight(), budget.shares.over_share());
     }
 }
 
@@ -472,21 +472,26 @@ mod tests {
         let disk = Disk { free: 5_000, size: 10_000 };
         let accepted = |kept_by_first| {
             let mut budget = Budget { limit: Some(1_000), used: kept_by_first + 50, ..Budget::default() };
-            budget.shares.record_measurement(1_000, [(Some(UserId(1)), kept_by_first), (Some(UserId(2)), 50)].into());
+            budget.shares.record_measurement(
+                1_000,
+                2_000,
+                [(Some(UserId(1)), kept_by_first), (Some(UserId(2)), 50)].into(),
+            );
             let senders = [(1, false), (1, true), (2, false), (3, false)];
             senders.map(|(user, is_job)| budget.claim(disk, &sender(user, is_job, PartUpload::default()), 1, 0).is_ok())
         };
 
         assert_eq!(accepted(700), [true; 4]);
         assert_eq!(accepted(750), [false, true, true, true]);
-        assert_eq!(accepted(850), [false, false, true, true]);
-        assert_eq!(accepted(1_500), [false, false, true, true], "beyond the limit");
+        assert_eq!(accepted(1_700), [false, true, true, true], "beyond the limit");
+        assert_eq!(accepted(1_750), [false, false, true, true]);
+        assert_eq!(accepted(1_910), [false, false, false, true], "the rest of the disk is for a new user");
     }
 
     #[test]
     fn an_upload_in_parts_leaves_the_disk_to_those_that_began_earlier() {
         let mut budget = Budget::default();
-        budget.shares.record_measurement(5_000, BTreeMap::new());
+        budget.shares.record_measurement(5_000, 5_000, BTreeMap::new());
         let send = |budget: &mut Budget, free, upload_id, earlier_bytes| {
             let sender = sender(1, true, PartUpload { bundle_bytes: 0, earlier_bytes, upload_id, total_bytes: 1_000 });
             let is_accepted = budget.claim(Disk { free, size: 10_000 }, &sender, 100, 0).is_ok();

@@ -82,3 +82,17 @@ def test_bad_arguments_are_named(cluster: hodei.Cluster) -> None:
         job.retry(resume="oldest")
     with pytest.raises(hodei.InvalidRequest, match="timeout"):
         job.retry(timeout="soon")
+
+
+def test_the_changes_of_a_whole_directory_replace_no_local_file(cluster: hodei.Cluster) -> None:
+    job = cluster.run("echo job > state; exit 1", checkpoint=".")
+    eventually(lambda: job.checkpoints)
+
+    Path("out").mkdir()
+    Path("out/state").write_text("mine")
+    with pytest.raises(FileExistsError, match="would replace your file out/state"):
+        job.download("out", checkpoint=True)
+
+    Path("out/state").rename("out/source")
+    job.download("out", checkpoint=True)
+    assert [Path("out", name).read_text() for name in ("source", "state")] == ["mine", "job\n"]

@@ -2,61 +2,96 @@
 //! inputs runs those, and a download replaces none of the user's sources.
 //!
 //! A [`Baseline`] describes the inputs. A bundle of changes lacks the entries that still match it, and has the file
-//! [`DELETED_LIST`]. A checkpoint without that file is the whole directory.
+//! [`INPUT_LIST`]. A checkpoint without that file is the whole directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
+use std::fs::File;
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use crate::entry::Meta;
-use crate::{Kind, Selection};
+use crate::{Hasher, Kind, Selection};
 
-/// The paths of the inputs that the job has deleted, each followed by a zero byte.
-pub const DELETED_LIST: &str = ".hodei-deleted";
+/// For each input of the job: its path, its content's id, and whether the job has deleted it. A zero byte ends a field.
+pub const INPUT_LIST: &str = ".hodei-inputs";
+const DELETED: &str = "deleted";
 
-/// The entries of a directory before the job has started, each with its [`signature`].
+/// The entries of a directory before the job has started.
 #[derive(Debug, Default)]
-pub struct Baseline(BTreeMap<PathBuf, String>);
+pub struct Baseline(BTreeMap<PathBuf, Input>);
+
+#[derive(Debug)]
+struct Input {
+    /// Differs if the content does. A new checkout of the same file has the same id.
+    content_id: String,
+    /// See [`signature`].
+    signature: String,
+}
+
+/// How the inputs of an attempt relate to a checkpoint of changes.
+#[derive(Debug, Default)]
+pub struct Comparison<'a> {
+    /// The inputs that differ from those of the attempt that has saved the checkpoint.
+    pub corrected: BTreeSet<&'a Path>,
+    /// The other inputs that this attempt has deleted.
+    pub deleted: BTreeSet<&'a Path>,
+}
 
 impl Baseline {
-    pub(crate) fn of_selection(selection: &Selection) -> Self {
-        Self(selection.tree.entries().iter().map(|(path, (meta, _))| (path.to_path_buf(), signature(meta))).collect())
+    /// Reads all files of a selection of `dir`.
+    pub(crate) fn of_selection(dir: &Path, selection: &Selection) -> Self {
+        let inputs =
+            selection.tree.entries().iter().filter(|(path, _)| ***path != *INPUT_LIST).map(|(path, (meta, _))| {
+                let signature = signature(meta);
+                let hash = if meta.kind == Kind::File { hash(&dir.join(path)) } else { None };
+                (path.to_path_buf(), Input { content_id: hash.unwrap_or_else(|| signature.clone()), signature })
+            });
+        Self(inputs.collect())
     }
 
     pub fn to_bytes(&self) -> Vec<u8> {
-        encode(self.0.iter().flat_map(|(path, signature)| [path.as_os_str(), signature.as_ref()]))
+        encode(self.0.iter().map(|(path, input)| (path, input.content_id.as_str(), input.signature.as_str())))
     }
 
     pub fn from_bytes(bytes: &[u8]) -> Self {
-        let fields: Vec<_> = decode(bytes).collect();
-        let entries =
-            fields.as_chunks().0.iter().map(|[path, signature]| (path.into(), signature.display().to_string()));
-        Self(entries.collect())
+        let inputs = decode(bytes).map(|(path, content_id, signature)| (path.into(), Input { content_id, signature }));
+        Self(inputs.collect())
     }
 
-    /// Leaves only the changes in `selection`. Returns the content of the [`DELETED_LIST`], unless nothing has changed.
-    pub(crate) fn subtract_from(&self, selection: &mut Selection) -> Option<Vec<u8>> {
-        selection.tree.remove(DELETED_LIST.as_ref());
-        let entries = selection.tree.entries();
-        let is_deleted = |path: &&PathBuf| !entries.contains_key(path.as_path()) && *path != DELETED_LIST;
-        let deleted = encode(self.0.keys().filter(is_deleted).map(|path| path.as_os_str()));
+    /// Compares these inputs with the content of an [`INPUT_LIST`].
+    pub fn compare<'a>(&self, list: &'a [u8]) -> Comparison<'a> {
+        let mut comparison = Comparison::default();
+        for (path, content_id, fate) in decode(list) {
+            if self.0.get(path).is_some_and(|input| input.content_id != content_id) {
+                comparison.corrected.insert(path);
+            } else if fate == DELETED {
+                comparison.deleted.insert(path);
+            }
+        }
+        comparison
+    }
 
-        let changed = entries.iter().filter(|(path, (meta, _))| self.0.get(&***path) != Some(&signature(meta)));
+    /// Leaves only the changes in `selection`. Returns the content of the [`INPUT_LIST`], unless nothing has changed.
+    pub(crate) fn subtract_from(&self, selection: &mut Selection) -> Option<Vec<u8>> {
+        selection.tree.remove(INPUT_LIST.as_ref());
+        let entries = selection.tree.entries();
+        let fate = |path: &Path| if entries.contains_key(path) { "kept" } else { DELETED };
+        let has_deletions = self.0.keys().any(|path| fate(path) == DELETED);
+        let list = encode(self.0.iter().map(|(path, input)| (path, input.content_id.as_str(), fate(path))));
+
+        let is_input = |path: &Path, meta| self.0.get(path).is_some_and(|input| input.signature == signature(meta));
+        let changed = entries.iter().filter(|(path, (meta, _))| !is_input(path, meta));
         let needed: BTreeSet<_> = changed.flat_map(|(path, _)| path.ancestors()).collect();
         let unchanged: Vec<_> = entries.keys().filter(|path| !needed.contains(&***path)).cloned().collect();
         for path in unchanged {
             selection.tree.remove(&path);
         }
 
-        (selection.files() > 0 || !deleted.is_empty()).then_some(deleted)
+        (selection.files() > 0 || has_deletions).then_some(list)
     }
-}
-
-/// The paths in the content of a [`DELETED_LIST`].
-pub fn deleted_paths(list: &[u8]) -> BTreeSet<&Path> {
-    decode(list).map(Path::new).collect()
 }
 
 /// Differs after a write. It ignores the mode, so a script that the job has made executable is still an input.
@@ -70,10 +105,27 @@ fn signature(meta: &Meta) -> String {
     }
 }
 
-fn encode<'a>(fields: impl Iterator<Item = &'a OsStr>) -> Vec<u8> {
-    fields.flat_map(|field| field.as_bytes().iter().copied().chain([0])).collect()
+/// `None` if the file's mode forbids reading it.
+fn hash(file: &Path) -> Option<String> {
+    let mut hasher = Hasher::new();
+    io::copy(&mut File::open(file).ok()?, &mut hasher).ok()?;
+    Some(hasher.finish().to_string())
 }
 
-fn decode(bytes: &[u8]) -> impl Iterator<Item = &OsStr> {
-    bytes.split(|byte| *byte == 0).filter(|field| !field.is_empty()).map(OsStr::from_bytes)
+fn encode<'a>(records: impl Iterator<Item = (&'a PathBuf, &'a str, &'a str)>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for (path, second, third) in records {
+        for field in [path.as_os_str().as_bytes(), second.as_bytes(), third.as_bytes()] {
+            bytes.extend_from_slice(field);
+            bytes.push(0);
+        }
+    }
+    bytes
+}
+
+fn decode(bytes: &[u8]) -> impl Iterator<Item = (&Path, String, String)> {
+    let mut fields = bytes.split(|byte| *byte == 0).map(OsStr::from_bytes);
+    std::iter::from_fn(move || {
+        Some((Path::new(fields.next()?), fields.next()?.display().to_string(), fields.next()?.display().to_string()))
+    })
 }

@@ -54,7 +54,7 @@ pub use error::{Error, Result};
 pub use flat::Flat;
 pub use from_tar::{SpooledTar, from_contents, from_dated_contents, from_tar};
 pub use index::{FOOTER_LEN, Index};
-pub use opened::{OpenedDir, OpenedEntry, Snapshot};
+pub use opened::{OpenedDir, OpenedEntry, Snapshot, last_modified};
 pub use outputs::{Outputs, SelectedOutputs};
 pub use pack::{pack, pack_parts};
 pub use pattern::Pattern;

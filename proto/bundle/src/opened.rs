@@ -9,10 +9,11 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use rustix::fs::FileType;
 
-use crate::changes::{Baseline, DELETED_LIST};
+use crate::changes::{Baseline, INPUT_LIST};
 use crate::entry::Meta;
 use crate::outputs::kind_on_disk;
 use crate::pack::OpenDirs;
@@ -36,8 +37,8 @@ pub struct OpenedDir {
     dir: PathBuf,
     subdirs: Vec<PathBuf>,
     baseline: Option<Arc<Baseline>>,
-    /// The content of the [`DELETED_LIST`], which is in the selection but not on disk.
-    deleted: Option<Vec<u8>>,
+    /// The content of the [`INPUT_LIST`], which is in the selection but not on disk.
+    input_list: Option<Vec<u8>>,
     selection: Selection,
     /// For each entry of the selection: its file, unless it is a link or a directory.
     files: Vec<Option<OpenedFile>>,
@@ -76,7 +77,7 @@ impl OpenedDir {
     }
 
     fn open_with(dir: &Path, subdirs: &[PathBuf], baseline: Option<Arc<Baseline>>) -> Result<Self> {
-        let (mut selection, deleted) = select_changes(dir, subdirs, baseline.as_deref())?;
+        let (mut selection, input_list) = select_changes(dir, subdirs, baseline.as_deref())?;
         let mut parents = OpenDirs::default();
         let mut files = Vec::new();
         let mut hasher = Hasher::new();
@@ -84,7 +85,7 @@ impl OpenedDir {
         let mut outdated = Vec::new();
 
         for (path, (selected, root)) in selection.tree.entries() {
-            if selected.kind != Kind::File || (deleted.is_some() && **path == *DELETED_LIST) {
+            if selected.kind != Kind::File || (input_list.is_some() && **path == *INPUT_LIST) {
                 write!(hasher, "{path:?} {:?};", selected.kind)?;
                 files.push(None);
                 continue;
@@ -121,9 +122,9 @@ impl OpenedDir {
         }
         selection.tree.check()?;
 
-        hasher.write_all(deleted.as_deref().unwrap_or_default())?;
+        hasher.write_all(input_list.as_deref().unwrap_or_default())?;
         let fingerprint = hasher.finish();
-        Ok(Self { dir: dir.to_owned(), subdirs: subdirs.to_vec(), baseline, deleted, selection, files, fingerprint })
+        Ok(Self { dir: dir.to_owned(), subdirs: subdirs.to_vec(), baseline, input_list, selection, files, fingerprint })
     }
 
     pub fn selection(&self) -> &Selection {
@@ -138,15 +139,15 @@ impl OpenedDir {
     pub fn entries(&self) -> impl Iterator<Item = OpenedEntry<'_>> {
         let entries = self.selection.tree.entries().iter().zip(&self.files);
         entries.map(|((path, (meta, _)), opened)| {
-            let content = self.deleted.as_deref().filter(|_| **path == *DELETED_LIST).unwrap_or_default();
+            let content = self.input_list.as_deref().filter(|_| **path == *INPUT_LIST).unwrap_or_default();
             OpenedEntry { path, meta, opened: opened.as_ref(), content }
         })
     }
 
     /// Fails with [`Error::Changed`] if the directory no longer has exactly this content.
     pub fn check_current(&self) -> Result<()> {
-        let (current, deleted) = select_changes(&self.dir, &self.subdirs, self.baseline.as_deref())?;
-        let is_current = current.tree.entries() == self.selection.tree.entries() && deleted == self.deleted;
+        let (current, input_list) = select_changes(&self.dir, &self.subdirs, self.baseline.as_deref())?;
+        let is_current = current.tree.entries() == self.selection.tree.entries() && input_list == self.input_list;
         if is_current { Ok(()) } else { Err(Error::Changed(self.dir.clone())) }
     }
 
@@ -275,25 +276,32 @@ impl Filter for Subdirs<'_> {
     }
 }
 
-/// Also returns the content of the [`DELETED_LIST`], if the selection has that.
+/// Also returns the content of the [`INPUT_LIST`], if the selection has that.
 fn select_changes(
     dir: &Path,
     subdirs: &[PathBuf],
     baseline: Option<&Baseline>,
 ) -> Result<(Selection, Option<Vec<u8>>)> {
     let mut selection = select(dir, subdirs)?;
-    let deleted = baseline.and_then(|baseline| baseline.subtract_from(&mut selection));
-    if let Some(list) = &deleted {
-        selection.tree.insert(DELETED_LIST.as_ref(), Meta::new(Kind::File, list.len() as u64, 0o644, 0, 0), 0)?;
+    let input_list = baseline.and_then(|baseline| baseline.subtract_from(&mut selection));
+    if let Some(list) = &input_list {
+        selection.tree.insert(INPUT_LIST.as_ref(), Meta::new(Kind::File, list.len() as u64, 0o644, 0, 0), 0)?;
     }
-    Ok((selection, deleted))
+    Ok((selection, input_list))
 }
 
 impl Baseline {
     /// The present content of `dir`.
     pub fn of(dir: &Path) -> Result<Self> {
-        select(dir, &[]).map(|selection| Self::of_selection(&selection))
+        select(dir, &[]).map(|selection| Self::of_selection(dir, &selection))
     }
+}
+
+/// When the newest file below `dir` was modified.
+pub fn last_modified(dir: &Path) -> Result<Option<SystemTime>> {
+    let selection = select(dir, &[])?;
+    let files = selection.tree.entries().values().filter(|(meta, _)| meta.kind == Kind::File);
+    Ok(files.map(|(meta, _)| meta.modified).max())
 }
 
 fn select(dir: &Path, subdirs: &[PathBuf]) -> Result<Selection> {

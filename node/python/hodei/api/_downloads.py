@@ -76,8 +76,11 @@ def check_checkpoint(listed: Collection[str], directories: Collection[Path], to:
     expected = {to / path for path in listed}
     for directory in directories:
         # The changes of a job's directory belong among the user's own files, unless an earlier download is there.
-        marker = to / directory / ".hodei-deleted"
+        marker = to / directory / ".hodei-inputs"
         if marker in expected and not marker.exists():
+            for path in sorted(expected):
+                if path.is_relative_to(marker.parent) and os.path.lexists(path) and not path.is_dir():
+                    raise FileExistsError(f"the checkpoint would replace your file {path}; nothing was written: choose another directory")
             continue
 
         for path in (to / directory).rglob("*"):

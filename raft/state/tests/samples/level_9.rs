@@ -23,7 +23,7 @@ use super::{
 };
 
 /// The rolling hash after the whole history.
-pub const HASH: &str = "2769da686072f71f7411bf16bd415bc0";
+pub const HASH: &str = "d293dbeb81ddc7cf5b281040256d4fa3";
 
 pub fn history() -> Vec<(u64, Envelope)> {
     let mut history = History { entries: Vec::new() };

@@ -1,23 +1,30 @@
 //! Restores a checkpoint of the job's whole directory on top of its inputs ([`hodei_bundle::changes`]).
 //!
 //! The inputs are moved aside, and the checkpoint is unpacked into the empty directory. Then those inputs return that
-//! the job has neither replaced nor deleted. All functions block, and run as the job's user.
+//! the job has neither replaced nor deleted, and those that the user has corrected since. All functions block, and run
+//! as the job's user.
 
 use std::{
-    collections::BTreeSet,
     fs,
     io::{self, Read as _},
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
 };
 
-use hodei_bundle::changes::{Baseline, DELETED_LIST, deleted_paths};
+use hodei_bundle::{
+    changes::{Baseline, Comparison, INPUT_LIST},
+    last_modified,
+};
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, utimensat};
 
-use crate::host::job_dir::{self, JobDir};
+use crate::host::{
+    database,
+    job_dir::{self, JobDir},
+};
 
 /// Both lie in the job's private directory.
 const BASELINE: &str = ".hodei-baseline";
-const ASIDE: &str = ".hodei-inputs";
+const ASIDE: &str = ".hodei-aside";
 /// The job can write both lists of paths.
 const MAX_LIST_BYTES: u64 = 256 << 20;
 
@@ -48,35 +55,61 @@ impl Inputs<'_> {
 
     /// No input returns if the checkpoint is a whole directory.
     pub fn move_back(&self) -> io::Result<()> {
-        if let Some(deleted) = read_list(self.root, DELETED_LIST)? {
-            fs::remove_file(self.root.join(DELETED_LIST))?;
-            self.merge(Path::new(""), &deleted_paths(&deleted))?;
+        if let Some(list) = read_list(self.root, INPUT_LIST)? {
+            fs::remove_file(self.root.join(INPUT_LIST))?;
+            let comparison = self.baseline()?.unwrap_or_default().compare(&list);
+            self.touch_corrected(&comparison)?;
+            self.merge(Path::new(""), &comparison)?;
         }
         job_dir::remove(&self.private.join(ASIDE))
     }
 
+    /// Makes corrected inputs newer than the checkpoint, so that `make` rebuilds what the old ones have produced.
+    fn touch_corrected(&self, comparison: &Comparison<'_>) -> io::Result<()> {
+        let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
+        let times = Timestamps { last_access: now, last_modification: now };
+        let saved_at = last_modified(self.root).map_err(io::Error::other)?;
+
+        for input in comparison.corrected.iter().map(|path| self.private.join(ASIDE).join(path)) {
+            if Some(fs::symlink_metadata(&input)?.modified()?) <= saved_at {
+                utimensat(CWD, input, &times, AtFlags::SYMLINK_NOFOLLOW)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Moves the content of a directory that exists on both sides.
-    fn merge(&self, dir: &Path, deleted: &BTreeSet<&Path>) -> io::Result<()> {
+    fn merge(&self, dir: &Path, comparison: &Comparison<'_>) -> io::Result<()> {
+        let Comparison { corrected, deleted } = comparison;
         let aside = self.private.join(ASIDE);
         let mode = make_writable(&self.root.join(dir))?;
         make_writable(&aside.join(dir))?;
 
         let entries: io::Result<Vec<PathBuf>> =
             fs::read_dir(aside.join(dir))?.map(|entry| Ok(dir.join(entry?.file_name()))).collect();
-        for path in entries? {
+        // A database comes before its journals, so those that were sent with it stay.
+        let mut entries = entries?;
+        entries.sort();
+
+        for path in entries {
             let (from, to) = (aside.join(&path), self.root.join(&path));
             let input = fs::symlink_metadata(&from)?;
             let has_deletions =
                 deleted.range::<&Path, _>(path.as_path()..).next().is_some_and(|it| it.starts_with(&path));
 
             match fs::symlink_metadata(&to) {
-                Ok(saved) if saved.is_dir() && input.is_dir() => self.merge(&path, deleted)?,
+                Ok(saved) if saved.is_dir() && input.is_dir() => self.merge(&path, comparison)?,
+                Ok(saved) if !saved.is_dir() && corrected.contains(path.as_path()) => {
+                    fs::remove_file(&to)?;
+                    database::remove_journals(&to);
+                    move_entry(&from, &to)?;
+                }
                 Err(_) if !has_deletions => move_entry(&from, &to)?,
                 // A retry may have sent new files into a directory that the job has deleted.
                 Err(_) if input.is_dir() => {
                     fs::create_dir(&to)?;
                     fs::set_permissions(&to, input.permissions())?;
-                    self.merge(&path, deleted)?;
+                    self.merge(&path, comparison)?;
                     if deleted.contains(path.as_path()) {
                         let _ = fs::remove_dir(&to);
                     }
@@ -158,19 +191,31 @@ mod tests {
 
     #[test]
     fn a_retry_gets_its_own_inputs_and_what_the_job_has_written_or_deleted() {
-        let inputs = |version: &str| {
-            format!(
-                "mkdir -p src todo/a kind; for f in fit.sh src/lib config todo/a/1 todo/2 kind/x; do echo {version} > $f; done"
-            )
-        };
+        let inputs =
+            "mkdir -p src todo/a kind; for f in fit.sh src/lib config todo/a/1 todo/2 kind/x; do echo old > $f; done";
         let work = "chmod +x fit.sh; echo job > src/state; echo tuned > config; rm -r todo/a kind; echo file > kind";
-        let (_, first) = attempt(&inputs("old"), None, work);
+        let (_, first) = attempt(inputs, None, work);
 
+        // The user has also downloaded an early state.
+        let inputs = format!("{inputs}; for f in fit.sh src/lib todo/2 src/state; do echo new > $f; done");
         let show = "grep -r . | LC_ALL=C sort; find . -type d -empty";
         let expected = "config:tuned\nfit.sh:new\nkind:file\nsrc/lib:new\nsrc/state:job\ntodo/2:new\n";
+        let (seen, second) = attempt(&inputs, Some(&first), show);
+        assert_eq!(seen, expected);
+        assert_eq!(attempt(&inputs, Some(&second), show).0, expected, "the changes are carried on");
+    }
+
+    #[test]
+    fn a_corrected_input_replaces_the_jobs_version_and_is_newer_than_its_results() {
+        let inputs = |version| format!("for f in db gone source; do echo {version} > $f; done; touch -d 2001-01-01 *");
+        let work = "echo job | tee db db-wal > result; rm gone; touch -d 2002-01-01 result";
+        let (_, first) = attempt(&inputs("old"), None, work);
+
+        let show = "grep -r . | LC_ALL=C sort; find source -newer result";
+        let expected = "db:new\ngone:new\nresult:job\nsource:new\nsource\n";
         let (seen, second) = attempt(&inputs("new"), Some(&first), show);
         assert_eq!(seen, expected);
-        assert_eq!(attempt(&inputs("new"), Some(&second), show).0, expected, "the changes are carried on");
+        assert_eq!(attempt(&inputs("new"), Some(&second), show).0, expected, "the next attempt sees the same");
     }
 
     #[test]

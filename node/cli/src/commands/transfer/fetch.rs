@@ -10,8 +10,8 @@ use hodei_api_types::{
     error::code::UNKNOWN_BUNDLE,
     files::{describe_lost_bundles, name_of_bundle},
 };
-use hodei_bundle::changes::DELETED_LIST;
-use hodei_bundle::{Error, Index, Pattern, check_edits, check_kinds, choose_if, unpack_if};
+use hodei_bundle::changes::INPUT_LIST;
+use hodei_bundle::{Error, Index, Kind, Pattern, check_edits, check_kinds, choose_if, unpack_if};
 use hodei_client::{
     download::{BundleReader, Source},
     listing::BundleList,
@@ -284,8 +284,13 @@ impl Download {
         let root = self.to.join(&placed.folder);
 
         // The changes of a job's directory belong among the user's own files, unless an earlier download is there.
-        if index.find(Path::new(DELETED_LIST)).is_some() && !root.join(DELETED_LIST).exists() {
-            return Ok(());
+        if index.find(Path::new(INPUT_LIST)).is_some() && !root.join(INPUT_LIST).exists() {
+            let files =
+                index.entries().iter().filter(|entry| entry.kind != Kind::Directory && self.patterns.is_empty());
+            let existing = files.map(|entry| root.join(&entry.path)).find(|path| path.symlink_metadata().is_ok());
+            return existing.map_or(Ok(()), |path| {
+                Err(Error::Invalid(format!("the checkpoint would replace your file {}", path.display())))
+            });
         }
 
         let mut matched = vec![false; self.patterns.len()];

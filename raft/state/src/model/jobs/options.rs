@@ -127,6 +127,8 @@ row_fields!(JobOptions {
     28, level 8, pub(crate) SERVICES: ServicesSummary => services;
     /// The user who has started the job for its owner, by a retry or by running a schedule. Not copied to tasks.
     29, level 9, pub STARTED_BY: Caller => started_by;
+    /// The job declares outputs or checkpoints, so it may have to wait for disk space. Copied to tasks.
+    30, level 9, pub(crate) RETURNS_FILES: () => returns_files;
 });
 
 impl JobOptions {

@@ -49,7 +49,7 @@ impl JobClass {
 }
 
 /// A hash of a class without its timeout. The upper half is the job's [`FitHash`]. The lower half covers its user,
-/// queue, limits and secrets, and whether it is a filler. If two families collide, their jobs can at worst delay each
+/// queue, limits and secrets, whether it is a filler, and whether it returns files. If two families collide, their jobs can at worst delay each
 /// other.
 pub type Family = u64;
 
@@ -71,7 +71,10 @@ pub fn class_of(job: &Job, spec: &JobSpec, options: Option<&JobOptions>) -> JobC
     let is_filler = job.is_filler(spec, options.and_then(|options| options.priority).unwrap_or(spec.priority));
     let may_be_used_up = is_filler && spec.retry.max_attempts > 0 && job.started_at.is_some();
     let own_class = (may_be_used_up && options.and_then(JobOptions::machines).is_some()).then_some(job.id);
-    let limits_hash = xxh3_64(&codec::encode_row(&(job.owner, named_groups, secrets, is_filler, own_class)));
+    let mut limits_hash = xxh3_64(&codec::encode_row(&(job.owner, named_groups, secrets, is_filler, own_class)));
+    if options.and_then(JobOptions::returns_files).is_some() {
+        limits_hash = limits_hash.rotate_left(32);
+    }
 
     let mut fit_hash = hash_fit(spec, options);
     // An exclusive job takes a whole worker, so its limits also decide which workers it fits.

@@ -18,6 +18,7 @@ use crate::model::{
     job::Job,
     limit::QueueOptions,
     pipeline::{Hold, JobOptions},
+    retention::SPACE_LEVEL,
     service::ServicesSummary,
 };
 use crate::state::State;
@@ -48,6 +49,7 @@ impl State {
             is_exclusive,
             gpu_fraction,
             checkpoint,
+            files,
             services,
             started_by,
             // `apply` stores these in other rows, or needs them only to accept the job.
@@ -56,7 +58,6 @@ impl State {
             dependencies: _,
             after_same_name: _,
             resumes: _,
-            files: _,
             has_external_outputs: _,
             resume_from: _,
             entries: _,
@@ -79,6 +80,8 @@ impl State {
             extensions: Extensions::default(),
         };
         let has_staged_stop = checkpoint.is_some() && self.feature_level() >= PROBATION_LEVEL;
+        let has_outputs = files.as_ref().is_some_and(|files| !files.outputs.is_empty());
+        let returns_files = (has_outputs || checkpoint.is_some()) && self.feature_level() >= SPACE_LEVEL;
         let options = self
             .with_start_within(options, *start_within_ms)
             .with(JobOptions::CONDITION, condition.as_ref())
@@ -93,6 +96,7 @@ impl State {
             .with(JobOptions::SERVICES, &ServicesSummary::of(services))
             .with(JobOptions::EXCLUSIVE, is_exclusive.then_some(&()))
             .with(JobOptions::STAGED_STOP, has_staged_stop.then_some(&()))
+            .with(JobOptions::RETURNS_FILES, returns_files.then_some(&()))
             .with(JobOptions::ROLLBACK, undoes.as_ref().map(|undoes| &undoes.has_earlier_work));
 
         if let Some(team) = team {
@@ -190,6 +194,7 @@ impl State {
             .with(JobOptions::SERVICES, &inherited.services())
             .with(JobOptions::EXCLUSIVE, inherited.is_exclusive().then_some(&()))
             .with(JobOptions::STAGED_STOP, &inherited.staged_stop())
+            .with(JobOptions::RETURNS_FILES, &inherited.returns_files())
             .with(JobOptions::MACHINES, &machines)
     }
 }
