@@ -20,7 +20,7 @@ pub fn is_journal(path: &Path, is_open: impl Fn(&Path) -> bool) -> bool {
 
 /// Removes the journals of a file that is replaced. A database would apply them to its new content.
 pub fn remove_journals(database: &Path) {
-    for suffix in SQLITE_JOURNAL_SUFFIXES.into_iter().chain([".wal"]) {
+    for suffix in hodei_bundle::changes::JOURNAL_SUFFIXES.into_iter().chain(["-shm"]) {
         let mut journal = database.as_os_str().to_owned();
         journal.push(suffix);
         let _ = std::fs::remove_file(journal);

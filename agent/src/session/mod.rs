@@ -641,8 +641,8 @@ impl Shared {
         self.dir.journal().session().to_string()
     }
 
-    fn open_terminal(&self, dialer: Arc<impl Dial>, server: String, order: OpenTerminal) {
-        let terminal = terminal::serve(dialer, server, Arc::clone(&self.roster), order, self.allows_exec);
+    fn open_terminal(self: &Arc<Self>, dialer: Arc<impl Dial>, server: String, order: OpenTerminal) {
+        let terminal = terminal::serve(dialer, server, Arc::clone(self), order);
         self.tasks.spawn(terminal.in_current_span());
     }
 

@@ -46,6 +46,24 @@ async fn each_byte_of_input_arrives_once_although_the_gateway_and_the_agent_are_
 }
 
 #[tokio::test]
+async fn piped_input_continues_after_a_long_outage() {
+    let mut cluster = Cluster::one().await;
+    cluster.agent(&[0], &[]).await;
+    let mut client = piped(cluster.cli().command(&["job", "run", "-i", "--", "cat"]));
+    let (mut to_job, mut from_job) = (client.stdin.take().unwrap(), client.stdout.take().unwrap());
+    to_job.write_all(b"\n").await.unwrap();
+    timeout(WAIT_TIMEOUT, from_job.read_u8()).await.expect("the line comes back").unwrap();
+
+    // The job waits 30 seconds for a client that has gone.
+    cluster.nodes[0].kill();
+    tokio::time::sleep(Duration::from_secs(35)).await;
+    cluster.nodes[0].start(&["run"]).await;
+
+    drop(to_job);
+    assert!(timeout(WAIT_TIMEOUT, client.wait()).await.expect("the job ends").unwrap().success());
+}
+
+#[tokio::test]
 async fn a_shell_stays_when_its_client_leaves_and_another_one_attaches() {
     let mut cluster = Cluster::one().await;
     cluster.agent(&[0], &[]).await;

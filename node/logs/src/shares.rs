@@ -72,8 +72,9 @@ pub(crate) struct Shares {
 
 impl Shares {
     pub fn record_measurement(&mut self, limit: u64, disk_capacity: u64, kept: BTreeMap<Option<UserId>, u64>) {
-        self.capacity = limit.min(disk_capacity);
-        self.disk_capacity = disk_capacity;
+        // A capacity of 0 means that nothing was measured yet.
+        self.disk_capacity = disk_capacity.max(1);
+        self.capacity = limit.min(self.disk_capacity);
         self.kept = kept;
     }
 
@@ -102,7 +103,7 @@ impl Shares {
     }
 
     /// If a new upload must be refused, returns the bytes that its owner holds and an equal share.
-    pub fn refusal(&self, sender: &Sender) -> Option<(u64, u64)> {
+    pub fn refusal(&self, sender: &Sender, size: u64) -> Option<(u64, u64)> {
         let mut held = self.kept.clone();
         let reserved = self.reservations.iter().map(|reservation| (&reservation.owner, &reservation.bytes));
         for (owner, bytes) in self.incoming.iter().chain(reserved) {
@@ -114,7 +115,7 @@ impl Shares {
         let own = held.get(&Some(sender.owner?))?.saturating_sub(sender.part.earlier_bytes);
         let total = sum(&held).saturating_sub(sender.part.earlier_bytes);
         let is_short = if sender.is_job {
-            exceeds(total, RUNNING_JOBS_PERCENT, self.disk_capacity)
+            exceeds(total.saturating_add(size.max(sender.part.total_bytes)), RUNNING_JOBS_PERCENT, self.disk_capacity)
         } else {
             exceeds(total, UPLOADS_PERCENT, self.capacity)
         };

@@ -202,7 +202,7 @@ impl Budget {
 
         // Once results fill the space, no removal will make room. The shares then take the place of the limit.
         let is_admitted = self.shares.has_reservation(sender);
-        if !is_admitted && let Some((held, share)) = self.shares.refusal(sender) {
+        if !is_admitted && let Some((held, share)) = self.shares.refusal(sender, size) {
             self.has_run_out = true;
             return full(format!(
                 "it is nearly full, and you hold {} MiB of it, where an equal share is {} MiB; \
@@ -486,6 +486,13 @@ mod tests {
         assert_eq!(accepted(1_700), [false, true, true, true], "beyond the limit");
         assert_eq!(accepted(1_750), [false, false, true, true]);
         assert_eq!(accepted(1_910), [false, false, false, true], "the rest of the disk is for a new user");
+    }
+
+    #[test]
+    fn a_disk_that_other_files_have_filled_lifts_no_refusal() {
+        let mut shares = Shares::default();
+        shares.record_measurement(1_000, 0, [(Some(UserId(1)), 900)].into());
+        assert_eq!(shares.over_share(), [UserId(1)]);
     }
 
     #[test]

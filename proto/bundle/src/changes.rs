@@ -18,6 +18,8 @@ use crate::{Hasher, Kind, Selection};
 /// For each input of the job: its path, its content's id, and whether the job has deleted it. A zero byte ends a field.
 pub const INPUT_LIST: &str = ".hodei-inputs";
 const DELETED: &str = "deleted";
+/// What SQLite and `DuckDB` append to the name of a database. A journal is only valid beside the database that wrote it.
+pub const JOURNAL_SUFFIXES: [&str; 3] = ["-journal", "-wal", ".wal"];
 
 /// The entries of a directory before the job has started.
 #[derive(Debug, Default)]
@@ -84,7 +86,8 @@ impl Baseline {
 
         let is_input = |path: &Path, meta| self.0.get(path).is_some_and(|input| input.signature == signature(meta));
         let changed = entries.iter().filter(|(path, (meta, _))| !is_input(path, meta));
-        let needed: BTreeSet<_> = changed.flat_map(|(path, _)| path.ancestors()).collect();
+        let with_databases = changed.flat_map(|(path, (meta, _))| [Some(&**path), database_of(path, meta)]).flatten();
+        let needed: BTreeSet<_> = with_databases.flat_map(Path::ancestors).collect();
         let unchanged: Vec<_> = entries.keys().filter(|path| !needed.contains(&***path)).cloned().collect();
         for path in unchanged {
             selection.tree.remove(&path);
@@ -92,6 +95,13 @@ impl Baseline {
 
         (selection.files() > 0 || has_deletions).then_some(list)
     }
+}
+
+/// The database that a journal changes. An empty journal changes none: a reader creates it too.
+fn database_of<'a>(journal: &'a Path, meta: &Meta) -> Option<&'a Path> {
+    let name = journal.as_os_str().as_bytes();
+    let database = JOURNAL_SUFFIXES.iter().find_map(|suffix| name.strip_suffix(suffix.as_bytes()));
+    database.filter(|_| meta.size > 0).map(|name| Path::new(OsStr::from_bytes(name)))
 }
 
 /// Differs after a write. It ignores the mode, so a script that the job has made executable is still an input.

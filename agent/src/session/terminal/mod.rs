@@ -9,9 +9,14 @@ mod forward;
 mod oom;
 mod port;
 
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    io,
+    os::fd::{AsFd as _, OwnedFd},
+    sync::Arc,
+    time::Duration,
+};
 
-use futures::StreamExt as _;
+use futures::{Stream, StreamExt as _};
 use hodei_proto::v1::{
     OpenTerminal, TerminalEnd, TerminalInput, TerminalOutput, terminal_input, terminal_output::Kind,
     worker_agent_service_client::WorkerAgentServiceClient,
@@ -19,19 +24,19 @@ use hodei_proto::v1::{
 use prost::Message as _;
 use tokio::{
     sync::mpsc,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Streaming;
+use tonic::{Status, Streaming};
 
 use self::{
     connect::Listener,
     oom::{GroupOomKillPause, OomKillBaseline},
 };
+use super::Shared;
 use crate::{
     attempts::{
         attempt::{Attempt, Phase},
-        roster::Roster,
         usage,
     },
     link::Dial,
@@ -51,14 +56,15 @@ const FINAL_OUTPUT_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 const JOB_END_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often the attempt's phase is polled during that delay.
 const JOB_END_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const OUTAGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 fn job_has_ended() -> io::Error {
     io::Error::other("the job has ended")
 }
 
 /// Serves one client request that the node `server` has passed on: `job exec`, `job attach`, `job forward`, or a
-/// measurement of a job's resource usage. `allowed` says whether this worker permits `job exec` and `job forward`.
-pub async fn serve(dialer: Arc<impl Dial>, server: String, roster: Arc<Roster>, order: OpenTerminal, allowed: bool) {
+/// measurement of a job's resource usage.
+pub async fn serve(dialer: Arc<impl Dial>, server: String, shared: Arc<Shared>, order: OpenTerminal) {
     // Open a stream to the node. The ticket identifies the waiting client.
     let Ok(Ok(channel)) = timeout(CONNECT_TIMEOUT, dialer.dial_for_files(&server)).await else {
         return tracing::warn!("cannot connect to the node for `job exec`, `job attach` or `job forward`");
@@ -71,13 +77,13 @@ pub async fn serve(dialer: Arc<impl Dial>, server: String, roster: Arc<Roster>, 
         Err(status) => return tracing::warn!(%status, "the node rejected the terminal stream"),
     };
 
-    let attempt = AttemptKey::from_wire(order.attempt.as_ref()).and_then(|key| roster.get(key));
-    let is_permitted = allowed || order.attach;
+    let attempt = AttemptKey::from_wire(order.attempt.as_ref()).and_then(|key| shared.roster.get(key));
+    let is_permitted = shared.allows_exec || order.attach;
     let result = match attempt {
         Some(attempt) if order.measure => measure(attempt, &order, &outputs).await,
         _ if !is_permitted => Err(io::Error::other("this worker does not permit `job exec` or `job forward`")),
         None => Err(job_has_ended()),
-        Some(attempt) if order.attach => attach(&attempt, &order, &mut inputs, &outputs).await,
+        Some(attempt) if order.attach => attach(&shared, attempt, &order, &mut inputs, &outputs).await,
         Some(attempt) => match order.port {
             Some(port) => forward::serve(&attempt, port, &mut inputs, &outputs).await,
             // A node before 0.6.0 drops the port from the order.
@@ -113,13 +119,37 @@ async fn measure(
 }
 
 async fn attach(
-    attempt: &Attempt,
+    shared: &Arc<Shared>,
+    attempt: Arc<Attempt>,
     order: &OpenTerminal,
     inputs: &mut Streaming<TerminalInput>,
     outputs: &mpsc::Sender<TerminalOutput>,
 ) -> io::Result<TerminalEnd> {
     let listener = if order.to_program { Listener::Program } else { Listener::MainProcess };
-    Ok(relay(connect::input(attempt, listener).await?, inputs, outputs).await.unwrap_or_default())
+    let job = connect::input(&attempt, listener).await?;
+    let socket = job.get_ref().as_fd().try_clone_to_owned()?;
+
+    let mut has_screen = false;
+    let inputs = inputs.inspect(|input| {
+        has_screen |= matches!(input, Ok(TerminalInput { kind: Some(terminal_input::Kind::Size(_)) }))
+    });
+    let end = relay(job, inputs, outputs).await;
+
+    // A terminal needs no client, and its output would be throttled for this one.
+    if end.is_none() && !has_screen {
+        shared.tasks.spawn(hold_during_outage(Arc::clone(shared), attempt, socket));
+    }
+    Ok(end.unwrap_or_default())
+}
+
+/// Keeps a lost client's socket open until the leader answers again. The job gives up on piped input some time after
+/// the socket closes, and no client can reconnect during an outage.
+async fn hold_during_outage(shared: Arc<Shared>, attempt: Arc<Attempt>, _socket: OwnedFd) {
+    // An earlier answer may be the last one before the outage.
+    let lost_at = Instant::now() + OUTAGE_POLL_INTERVAL;
+    while attempt.phase() == Phase::Running && *shared.last_leader_reply.lock() <= lost_at {
+        sleep(OUTAGE_POLL_INTERVAL).await;
+    }
 }
 
 /// Runs a command of `job exec` inside the job, relays its input and output, and returns how it ended.
@@ -180,12 +210,12 @@ async fn run(
 /// Relays messages between a client and a process inside a job. Returns `None` if either disconnects before `End`.
 async fn relay(
     job: Connection,
-    inputs: &mut Streaming<TerminalInput>,
+    mut inputs: impl Stream<Item = Result<TerminalInput, Status>> + Unpin,
     outputs: &mpsc::Sender<TerminalOutput>,
 ) -> Option<TerminalEnd> {
     let (mut to_job, mut from_job) = job.split();
     let feeding = async {
-        while let Ok(Some(input)) = inputs.message().await {
+        while let Some(Ok(input)) = inputs.next().await {
             let is_sent = send(&mut to_job, input).await;
             if !is_sent {
                 // The job no longer reads, but its remaining output must still be relayed.

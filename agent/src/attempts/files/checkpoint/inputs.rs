@@ -208,7 +208,7 @@ mod tests {
     #[test]
     fn a_corrected_input_replaces_the_jobs_version_and_is_newer_than_its_results() {
         let inputs = |version| format!("for f in db gone source; do echo {version} > $f; done; touch -d 2001-01-01 *");
-        let work = "echo job | tee db db-wal > result; rm gone; touch -d 2002-01-01 result";
+        let work = "echo job | tee db-wal > result; rm gone; touch -d 2002-01-01 result";
         let (_, first) = attempt(&inputs("old"), None, work);
 
         let show = "grep -r . | LC_ALL=C sort; find source -newer result";
