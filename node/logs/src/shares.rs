@@ -113,11 +113,12 @@ impl Shares {
 
         // An upload that has come from another node does not crowd itself out.
         let own = held.get(&Some(sender.owner?))?.saturating_sub(sender.part.earlier_bytes);
-        let total = sum(&held).saturating_sub(sender.part.earlier_bytes);
         let is_short = if sender.is_job {
-            exceeds(total.saturating_add(size.max(sender.part.total_bytes)), RUNNING_JOBS_PERCENT, self.disk_capacity)
+            // Parts arrive in any order, so each one must leave space for the whole upload.
+            let upload = size.max(sender.part.total_bytes);
+            exceeds(sum(&held).saturating_add(upload), RUNNING_JOBS_PERCENT, self.disk_capacity)
         } else {
-            exceeds(total, UPLOADS_PERCENT, self.capacity)
+            exceeds(sum(&held).saturating_sub(sender.part.earlier_bytes), UPLOADS_PERCENT, self.capacity)
         };
         let share = self.share(&held);
         (is_short && own > share).then_some((own, share))
