@@ -129,6 +129,19 @@ async fn final_content_counts_whatever_the_exit_code_and_is_unconfirmed_after_a_
 }
 
 #[tokio::test]
+#[ignore = "needs Linux 6.15"]
+async fn a_launcher_hides_no_crash() {
+    let world = World::new();
+    for (signal, exit_code, saved) in
+        [("KILL", 1, "unconfirmed a: 1"), ("KILL", 0, "a: 1"), ("TERM", 1, "after a failure a: 1")]
+    {
+        let commands = format!("sh -c 'sleep 3; echo 1 >ckpt/a; kill -{signal} $$' || exit {exit_code}");
+        let key = world.cluster.run(job(&commands)).await;
+        assert_eq!(world.final_checkpoints(key).await.concat(), saved, "{commands}");
+    }
+}
+
+#[tokio::test]
 async fn a_retry_runs_in_the_directory_of_its_original() {
     let world = World::new();
 

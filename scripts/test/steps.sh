@@ -124,6 +124,10 @@ run_privileged() {
     say "this machine has only cgroup version 2, so the test of version 1 does not apply"
     skips+=(--skip with_version_one_each_bound)
   fi
+  if ! printf '%s\n' 6.15 "$(uname -r)" | sort --version-sort --check=quiet; then
+    say "this kernel is older than 6.15, so the test of crashes below a launcher does not apply"
+    skips+=(--skip a_launcher_hides_no_crash)
+  fi
   if has_nextest; then
     counted nextest 'not package(cluster-tests)' --ignored
   else

@@ -34,6 +34,10 @@ impl Remarks {
         self.added.notified().await;
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.lines.lock().is_empty()
+    }
+
     pub fn take(&self) -> Vec<String> {
         std::mem::take(&mut *self.lines.lock())
     }

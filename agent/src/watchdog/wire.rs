@@ -176,7 +176,7 @@ pub enum LastSave {
     Finished,
     /// A signal has killed the writer of an unfinished file.
     WriterKilled,
-    /// After its SIGTERM, a program has died of a signal that the watchdog has not sent.
+    /// A program has died of a signal that the watchdog has not sent: after its SIGTERM, or before the job has failed.
     Crashed,
 }
 

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Takes real trainings with --checkpoint through a drain, a preemption, a dead worker, a dead leader, a full disk and a kill during a
 # save. Each must resume every time, and end with exactly the weights of a run without Hodei. Needs root, and five minutes for each step.
+# The step `torchrun` needs Linux 6.15.
 #
 # Without Lightning's command `fabric` in PATH, micromamba installs it and PyTorch from conda-forge into target/long-jobs-test (2 GB).
 #

@@ -155,7 +155,7 @@ impl Executor {
 
         if needs_uploads {
             Box::pin(self.keep_outputs(attempt, PreliminaryResult { result, short }, job, packed)).await;
-        } else if job.intent.has_uploads() {
+        } else if job.intent.has_uploads() || !attempt.log.remarks.is_empty() {
             job.intent.outputs = None;
             job.intent.checkpoint = None;
             Box::pin(self.conclude_with_remarks(attempt, PreliminaryResult { result, short }, Some(job))).await;

@@ -9,6 +9,7 @@
 //! Only the agent knows which open files are logs or databases ([`super::wire::Order::Logs`]). Without an agent, the
 //! watchdog uses the last list that it has received.
 
+mod crashes;
 pub mod pause;
 mod processes;
 mod stop;
@@ -22,7 +23,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use self::{pause::Pause, processes::CheckpointFiles, stop::StagedStop};
+use self::{crashes::Crashes, pause::Pause, processes::CheckpointFiles, stop::StagedStop};
 use super::{freezer::Freezer, termination::Termination, tree::ProcessTree, wire::LastSave};
 use crate::host::{clock::BootTime, job_dir::FOLDER};
 
@@ -41,6 +42,7 @@ pub struct CheckpointSettings {
 pub struct Checkpointing {
     files: CheckpointFiles,
     is_gang: bool,
+    crashes: Crashes,
     pause: Option<Pause>,
     stop: Option<StagedStop>,
     /// Whether SIGKILL has hit the writer of an unfinished file. `None` until SIGKILL is sent.
@@ -55,6 +57,7 @@ impl Checkpointing {
         Self {
             files: CheckpointFiles { directories, logs: Vec::new() },
             is_gang: settings.is_gang,
+            crashes: Crashes::default(),
             pause: None,
             stop: None,
             killed: None,
@@ -89,6 +92,7 @@ impl Checkpointing {
     }
 
     pub fn begin_stop(&mut self, tree: &ProcessTree, termination: &Termination, now: BootTime) {
+        self.crashes.scan(now);
         self.stop = Some(StagedStop::new(tree, termination, now));
         if self.is_gang || self.has_exited_unasked {
             self.hurry(now);
@@ -111,6 +115,10 @@ impl Checkpointing {
 
     pub fn main_exited(&mut self, now: BootTime) {
         self.has_exited_unasked = self.killed.is_none() && !self.stop.as_ref().is_some_and(StagedStop::has_signalled);
+        if self.has_exited_unasked {
+            self.crashes.scan(now);
+        }
+
         self.end_pause();
         self.hurry(now);
     }
@@ -119,6 +127,10 @@ impl Checkpointing {
     pub fn advance(&mut self, tree: &mut ProcessTree, termination: &mut Termination, now: BootTime) {
         if let Some(stop) = &mut self.stop {
             stop.check_agent_deadline(now);
+        }
+
+        if self.next_scan().is_some_and(|at| at <= now) {
+            self.crashes.scan(now);
         }
 
         let may_pause = self.is_undisturbed();
@@ -156,6 +168,9 @@ impl Checkpointing {
 
         match &self.stop {
             _ if has_killed_writer => LastSave::WriterKilled,
+            _ if self.crashes.is_recent() && tree.main_status().is_some_and(|status| !status.success()) => {
+                LastSave::Crashed
+            }
             Some(_) if self.has_exited_unasked => LastSave::NotRequested,
             Some(_) if stop::has_crashed(tree, was_killed) => LastSave::Crashed,
             Some(stop) if !was_killed && stop.have_programs_succeeded(tree) => LastSave::Finished,
@@ -170,7 +185,11 @@ impl Checkpointing {
     /// When [`Self::advance`] must be called next.
     pub fn next_check(&self) -> Option<BootTime> {
         let stop = self.stop.as_ref().filter(|_| self.killed.is_none()).map(StagedStop::next_check);
-        self.pause.as_ref().and_then(Pause::next_check).into_iter().chain(stop).min()
+        self.pause.as_ref().and_then(Pause::next_check).into_iter().chain(stop).chain(self.next_scan()).min()
+    }
+
+    fn next_scan(&self) -> Option<BootTime> {
+        (self.stop.is_none() && self.killed.is_none() && !self.has_exited_unasked).then(|| self.crashes.next_scan())
     }
 
     fn end_pause(&mut self) {

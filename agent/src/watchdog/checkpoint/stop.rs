@@ -6,12 +6,13 @@
 use std::{os::unix::process::ExitStatusExt as _, process::ExitStatus, time::Duration};
 
 use nix::{
-    libc::{SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGKILL, SIGSEGV, SIGSYS, SIGTERM, SIGTRAP},
+    libc::{SIGKILL, SIGTERM},
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
 
 use super::{
+    crashes::CRASH_SIGNALS,
     processes::{self, CheckpointFiles, OpenFile, Process, Reaction},
     waves::Waves,
 };
@@ -28,7 +29,6 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a wave waits for the job to freeze. It is sent anyway afterwards.
 const FREEZE_TIMEOUT: Duration = Duration::from_millis(500);
-const CRASH_SIGNALS: [i32; 7] = [SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGSEGV, SIGSYS, SIGTRAP];
 
 pub struct StagedStop {
     /// Until when the agent may take its checkpoint; `None` afterwards.
