@@ -131,7 +131,7 @@ async fn attach(
 
     let mut has_screen = false;
     let inputs = inputs.inspect(|input| {
-        has_screen |= matches!(input, Ok(TerminalInput { kind: Some(terminal_input::Kind::Size(_)) }))
+        has_screen |= matches!(input, Ok(TerminalInput { kind: Some(terminal_input::Kind::Size(_)) }));
     });
     let end = relay(job, inputs, outputs).await;
 
