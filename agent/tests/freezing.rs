@@ -11,7 +11,7 @@ use hodei_proto::v1::{JobSpec, Reason};
 
 use crate::fake::{Agent, Behaviour, COOPERATIVE, Cluster, Dir, Node, script, started, text, until_gone};
 
-const LEASE: Duration = Duration::from_secs(3);
+const LEASE_DURATION: Duration = Duration::from_secs(3);
 
 /// A job that counts in a file until its gate opens, and whose lease the cluster no longer extends.
 struct FrozenJob {
@@ -37,7 +37,7 @@ impl FrozenJob {
             "setsid sh -c '{counter}' >/dev/null 2>&1 & until [ -e {base}/gate ]; do sleep 0.01; done; exit {exit_code}"
         ));
         change(&mut spec);
-        let key = cluster.run_for(spec, LEASE).await;
+        let key = cluster.run_for(spec, LEASE_DURATION).await;
         let pid = started(&cluster, key).await;
 
         let job = Self { cluster, node, agent, dir, key, pid };
