@@ -200,7 +200,7 @@ impl Budget {
         let missing = size - offset;
         self.check_fit(disk, present.saturating_add(missing))?;
 
-        // Once results fill the space, no removal will make room. The shares then take the place of the limit.
+        // Once results fill the space, no removal can free it. The shares then take the place of the limit.
         let is_admitted = self.shares.has_reservation(sender);
         if !is_admitted && let Some((held, share)) = self.shares.refusal(sender, size) {
             self.has_run_out = true;
